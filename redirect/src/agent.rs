@@ -32,11 +32,10 @@ use crate::cluster_view;
 use crate::memory::{Memory, Sandbox};
 use crate::nftables::Members;
 use crate::pairing::{self, Found};
-use crate::plan::Families;
+use crate::plan::HostOptions;
 use crate::plugin_api::{DelRequest, GcRequest};
 use crate::plugin_server::Question;
 use crate::program;
-use crate::rules::Table;
 use crate::state::{State, Step, Wish};
 use crate::zds_link::{Wanted, WantedPod};
 use crate::zds_server::Answers;
@@ -62,11 +61,10 @@ pub struct Parts {
 }
 
 /// The node's own side.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Host {
     pub netns: Netns,
-    pub table: Table,
-    pub families: Families,
+    pub options: HostOptions,
 }
 
 #[derive(Debug)]
@@ -355,9 +353,9 @@ impl Agent {
         if self.members.as_ref() == Some(&members) {
             return;
         }
-        let (netns, families) = (self.parts.host.netns.clone(), self.parts.host.families);
+        let Host { netns, options } = self.parts.host.clone();
         let wanted = members.clone();
-        match blocking(move || program::sync_host(&netns, families, &wanted)).await {
+        match blocking(move || program::sync_host(&netns, &options, &wanted)).await {
             Ok(()) => self.members = Some(members),
             Err(cause) => {
                 // Tried again at the next occasion, at the latest at the next look.

@@ -12,9 +12,11 @@ use capture::contract::PACKET_MARK;
 use capture::socket::{self, ListenOptions, original_dst};
 use futures_util::TryStreamExt;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags};
-use rtnetlink::{Handle, LinkUnspec, LinkVeth};
+use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
-use crate::plan::{Dns, Families, Inbound, PodOptions, pod_plan};
+use crate::enroll::Labels;
+use crate::plan::{Dns, Families, HostOptions, Inbound, PodOptions, pod_plan};
+use crate::probes::{Key, Mode, Probes};
 use crate::program;
 use crate::rules::Family;
 
@@ -24,6 +26,7 @@ const OUTBOUND: u16 = 15001;
 const PLAINTEXT: u16 = 15006;
 const APPLICATION: u16 = 8080;
 const POD_LINK: &str = "eth0";
+const NODE_V4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 
 /// What is tried, in this order; each needs those before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +63,7 @@ pub fn run(family: Family) -> Result<(), Failed> {
         inbound: Inbound::Captured,
         dns: Dns::Captured,
         outbound_interfaces: Vec::new(),
+        probes: Probes::default(),
     };
     program::apply(&pod, &pod_plan(&options))
         .map_err(|error| at(Step::Rules)(error.to_string()))?;
@@ -74,12 +78,42 @@ pub fn run(family: Family) -> Result<(), Failed> {
     borrowed(&pod, near, node_ip(family)).map_err(at(Step::Source))
 }
 
+/// Probes a captured pod as a kubelet does: the application itself has to answer, and to see the source of this mode.
+///
+/// # Errors
+/// What the kernel refused, or where the probe went instead.
+pub fn probe(mode: Mode) -> Result<(), String> {
+    const UID: &str = "canary";
+    let family = Family::V4;
+    let (node, pod) = namespaces().map_err(|error| error.to_string())?;
+    join(&node, &pod, family)?;
+    let host = HostOptions {
+        families: Families::V4,
+        probe_key: (mode == Mode::Tagged).then(|| Key::new(&[0; 32])),
+        ..HostOptions::default()
+    };
+    let mut options = PodOptions::for_pod(&Labels::new(), host.families, Dns::Untouched);
+    options.probes.tag = host.probe_key.as_ref().map(|key| key.tag(UID));
+    program::apply(&pod, &pod_plan(&options)).map_err(|error| error.to_string())?;
+    let members = [(pod_ip(family), UID.to_owned())].into();
+    program::apply_host(&node, &host, &members).map_err(|error| error.to_string())?;
+    talk(&pod, async |handle| {
+        let back = RouteMessageBuilder::<Ipv4Addr>::new().gateway(NODE_V4);
+        handle.route().add(back.build()).execute().await
+    })?;
+
+    let application = listen(&pod, APPLICATION, None)?;
+    let _client = connect(&node, SocketAddr::new(pod_ip(family), APPLICATION))?;
+    let source = match mode {
+        Mode::Rewritten => host.probe_sources.of(family),
+        Mode::Tagged => node_ip(family),
+    };
+    sees(&application, source)
+}
+
 /// A connection from `netns` to `to` ends at `proxy`, which learns where it was meant to go.
 fn captured(netns: &Netns, to: SocketAddr, proxy: &TcpListener) -> Result<(), String> {
-    let connecting = netns.enter(|| TcpStream::connect_timeout(&to, PATIENCE));
-    let _client = connecting
-        .and_then(|connected| connected)
-        .map_err(|error| format!("connecting to {to}: {error}"))?;
+    let _client = connect(netns, to)?;
     let (served, _) = accept(proxy)?;
     let meant = original_dst(&served).map_err(|error| format!("original destination: {error}"))?;
     match meant == to {
@@ -101,7 +135,18 @@ fn borrowed(pod: &Netns, to: SocketAddr, peer: IpAddr) -> Result<(), String> {
         Ok(socket.into())
     };
     let _client = connect().map_err(|error| format!("connecting from {peer} to {to}: {error}"))?;
-    let (_, seen) = accept(&application)?;
+    sees(&application, peer)
+}
+
+fn connect(netns: &Netns, to: SocketAddr) -> Result<TcpStream, String> {
+    let connecting = netns.enter(|| TcpStream::connect_timeout(&to, PATIENCE));
+    connecting
+        .and_then(|connected| connected)
+        .map_err(|error| format!("connecting to {to}: {error}"))
+}
+
+fn sees(application: &TcpListener, peer: IpAddr) -> Result<(), String> {
+    let (_, seen) = accept(application)?;
     match seen == peer {
         true => Ok(()),
         false => Err(format!("the application sees {seen} instead of {peer}")),
@@ -135,7 +180,7 @@ fn accept(listener: &TcpListener) -> Result<(TcpStream, IpAddr), String> {
 
 fn node_ip(family: Family) -> IpAddr {
     match family {
-        Family::V4 => Ipv4Addr::new(198, 51, 100, 1).into(),
+        Family::V4 => NODE_V4.into(),
         Family::V6 => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
     }
 }

@@ -16,6 +16,7 @@ use crate::install::{
     conflist::{self, Place, Wanted},
 };
 use crate::plan::{Dns, Families, HostOptions};
+use crate::probes::{Mode, Sources};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -66,7 +67,10 @@ struct Arguments {
     /// Program IPv6 as well
     #[arg(long, env = "AMBIENT_IPV6", default_value_t = true, action = clap::ArgAction::Set)]
     ipv6: bool,
-    /// The source address that kubelet probes get
+    /// How pods tell the kubelet's probes: by a rewritten source, or by a tag where the kernel can write one
+    #[arg(long, env = "KUBELET_PROBES", value_enum, default_value_t = Mode::Rewritten)]
+    kubelet_probes: Mode,
+    /// The source address that rewritten probes get
     #[arg(long, env = "HOST_PROBE_SNAT_IP", default_value_t = PROBE_SOURCE_V4)]
     host_probe_snat_ip: Ipv4Addr,
     /// The same for IPv6
@@ -130,7 +134,9 @@ pub struct Config {
     pub monitoring: SocketAddr,
     pub enrolment: Settings,
     pub dns: Dns,
+    /// Without a key, which comes once the kernel has shown that it can tag.
     pub host: HostOptions,
+    pub probes: Mode,
     pub host_netns: Option<PathBuf>,
     pub host_root: PathBuf,
     /// How the CNI plugin is installed, if it is.
@@ -261,9 +267,13 @@ impl Config {
                     Families::V4
                 },
                 kubelet_uid: arguments.kubelet_uid,
-                probe_v4: arguments.host_probe_snat_ip,
-                probe_v6: arguments.host_probe_snat_ipv6,
+                probe_sources: Sources {
+                    v4: arguments.host_probe_snat_ip,
+                    v6: arguments.host_probe_snat_ipv6,
+                },
+                probe_key: None,
             },
+            probes: arguments.kubelet_probes,
             host_netns: arguments.host_netns,
             host_root: arguments.host_root,
             install,
@@ -327,6 +337,7 @@ impl Config {
             ("selectors", self.enrolment.selectors.len().to_string()),
             ("dns", format!("{:?}", self.dns)),
             ("host", format!("{:?}", self.host)),
+            ("probes", format!("{:?}", self.probes)),
             ("install", format!("{:?}", self.install)),
             (
                 "rule_check_interval",

@@ -32,6 +32,15 @@ const IP_CT_DIR_ORIGINAL: u8 = 0;
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 const INTERFACE_NAME_LENGTH: usize = 16;
+const CHECKSUM_INET: u32 = 1;
+
+// Offsets in a TCP header, and two of its flags.
+const TCP_ACKNOWLEDGMENT: u32 = 8;
+const TCP_FLAGS: u32 = 13;
+const TCP_CHECKSUM: u32 = 16;
+const TCP_URGENT: u32 = 18;
+const SYN: u8 = 0x02;
+const ACK: u8 = 0x10;
 
 const NF_ACCEPT: u32 = 1;
 const NFT_JUMP: u32 = -3i32 as u32;
@@ -181,6 +190,18 @@ fn lower_match(condition: &Match, row: &mut Vec<Expression>) {
             bitwise(mark.mask, 0),
             compare(*is, mark.value.to_ne_bytes()),
         ]),
+        Match::Syn(tag) => {
+            row.extend(transport_is(Transport::Tcp));
+            row.extend([
+                payload(TRANSPORT_HEADER, TCP_FLAGS, 1),
+                bitwise_bytes([SYN | ACK], [0]),
+                compare(Is::Equal, [SYN]),
+                payload(TRANSPORT_HEADER, TCP_ACKNOWLEDGMENT, 4),
+                compare(Is::Equal, tag.acknowledgment.to_be_bytes()),
+                payload(TRANSPORT_HEADER, TCP_URGENT, 2),
+                compare(Is::Equal, tag.urgent.to_be_bytes()),
+            ]);
+        }
         Match::SocketOwner(uid) => {
             row.extend([meta(META_SKUID), compare(Is::Equal, uid.to_ne_bytes())])
         }
@@ -217,6 +238,13 @@ fn lower_action(action: &Action, row: &mut Vec<Expression>) {
                 immediate(zone.to_ne_bytes().to_vec()),
                 expression("ct", set),
             ]);
+        }
+        Action::Tag(tag) => {
+            row.extend(set_tcp(
+                TCP_ACKNOWLEDGMENT,
+                &tag.acknowledgment.to_be_bytes(),
+            ));
+            row.extend(set_tcp(TCP_URGENT, &tag.urgent.to_be_bytes()));
         }
         Action::Snat(address) => {
             let family = match address {
@@ -337,6 +365,19 @@ fn payload(base: u32, offset: u32, length: u32) -> Expression {
     )
 }
 
+fn set_tcp(offset: u32, value: &[u8]) -> [Expression; 2] {
+    // base, offset, length, source register, kind and offset of the checksum
+    let write = [
+        number(2, TRANSPORT_HEADER),
+        number(3, offset),
+        number(4, value.len() as u32),
+        number(5, REGISTER),
+        number(6, CHECKSUM_INET),
+        number(7, TCP_CHECKSUM),
+    ];
+    [immediate(value.to_vec()), expression("payload", write)]
+}
+
 fn compare(is: Is, bytes: impl Into<Vec<u8>>) -> Expression {
     let operation = match is {
         Is::Equal => 0,
@@ -354,15 +395,19 @@ fn compare(is: Is, bytes: impl Into<Vec<u8>>) -> Expression {
 }
 
 fn bitwise(mask: u32, xor: u32) -> Expression {
+    bitwise_bytes(mask.to_ne_bytes(), xor.to_ne_bytes())
+}
+
+fn bitwise_bytes<const N: usize>(mask: [u8; N], xor: [u8; N]) -> Expression {
     // source register, destination register, length, mask, xor
     expression(
         "bitwise",
         [
             number(1, REGISTER),
             number(2, REGISTER),
-            number(3, 4),
-            data(4, mask.to_ne_bytes().to_vec()),
-            data(5, xor.to_ne_bytes().to_vec()),
+            number(3, N as u32),
+            data(4, mask.to_vec()),
+            data(5, xor.to_vec()),
         ],
     )
 }

@@ -8,9 +8,11 @@
 //! whether it stays when the agent ends; [`preflight`] says beforehand what will not work, by
 //! a [`canary`] among others; where the canary lives, [`taint`] frees the node. [`agent`] is the daemon's loop, between [`plugin_server`] (the CNI plugin
 //! asks), [`zds_server`] (ztunnel answers) and [`memory`] (survives a restart). [`cni`] is the plugin.
+//! [`probes`] says how the kubelet gets past the capture.
 
 pub mod enroll;
 pub mod plan;
+pub mod probes;
 pub mod rules;
 
 pub mod conntrack;

@@ -13,14 +13,16 @@ use ops::admin::{Routes, text};
 use ops::health::Readiness;
 use ops::metrics::{Limits, Metrics};
 use redirect::agent::{self, Host, Parts};
+use redirect::canary;
 use redirect::config::{Config, OnExit, SourceConfig};
 use redirect::departure::{self, Departure};
 use redirect::install;
 use redirect::memory::Memory;
-use redirect::plan::host_plan;
+use redirect::plan::{HostOptions, host_plan};
 use redirect::plugin_api;
 use redirect::plugin_server::{self, PluginServer};
 use redirect::preflight;
+use redirect::probes::{Key, Mode};
 use redirect::program;
 use redirect::state::{Options, State};
 use redirect::taint;
@@ -119,23 +121,25 @@ async fn run(config: Config) -> anyhow::Result<()> {
     let (shutdown, drain) = ops::shutdown::channel();
     let health = serve_health(&config, &readiness, &metrics, &drain).await?;
 
-    let host = Host {
-        netns: match &config.host_netns {
-            Some(path) => Netns::open(path)
-                .with_context(|| format!("host network namespace {}", path.display()))?,
-            None => Netns::current().context("own network namespace")?,
-        },
-        table: host_plan(&config.host),
-        families: config.host.families,
+    let host_netns = match &config.host_netns {
+        Some(path) => Netns::open(path)
+            .with_context(|| format!("host network namespace {}", path.display()))?,
+        None => Netns::current().context("own network namespace")?,
     };
-    let (host_netns, on_exit) = (host.netns.clone(), config.on_exit);
-    let pod_namespace = config.pod_namespace.clone();
+    let (pod_namespace, on_exit) = (config.pod_namespace.clone(), config.on_exit);
     // Before the node is touched: an agent with a mistaken source leaves nothing behind.
     let (source, status, client) = open_cluster(&config).await?;
-    prepare_host(&host).await?;
-
     std::fs::create_dir_all(&config.run_dir)
         .with_context(|| format!("run directory {}", config.run_dir.display()))?;
+    let host = Host {
+        netns: host_netns.clone(),
+        options: HostOptions {
+            probe_key: probe_key(&config).await?,
+            ..config.host.clone()
+        },
+    };
+    prepare_host(&host).await?;
+
     let memory = Memory::open(&config.run_dir)?;
     let (sandboxes, broken) = memory.load()?;
     for error in broken {
@@ -146,6 +150,8 @@ async fn run(config: Config) -> anyhow::Result<()> {
             enrolment: config.enrolment,
             families: config.host.families,
             dns: config.dns,
+            probe_sources: host.options.probe_sources,
+            probe_key: host.options.probe_key.clone(),
             release_deadline: config.release_deadline,
         },
         sandboxes,
@@ -284,11 +290,27 @@ async fn serve_health(
     }))
 }
 
+/// What probes are tagged by, where that is wanted and works on this kernel.
+async fn probe_key(config: &Config) -> anyhow::Result<Option<Key>> {
+    if config.probes == Mode::Rewritten {
+        return Ok(None);
+    }
+    if let Err(cause) = tokio::task::spawn_blocking(|| canary::probe(Mode::Tagged)).await? {
+        warn!(
+            cause,
+            "probes can't be tagged here: their source is rewritten"
+        );
+        return Ok(None);
+    }
+    let key = Key::kept_in(&config.run_dir).context("the key of the probes' tags")?;
+    Ok(Some(key))
+}
+
 /// The node's rules. Sets that an earlier agent left keep their elements until the cluster is known.
 async fn prepare_host(host: &Host) -> anyhow::Result<()> {
     let mut tries = 1;
     loop {
-        let (netns, table) = (host.netns.clone(), host.table.clone());
+        let (netns, table) = (host.netns.clone(), host_plan(&host.options));
         let applied =
             tokio::task::spawn_blocking(move || program::apply_host_rules(&netns, &table)).await?;
         match applied {

@@ -8,22 +8,26 @@
 //!  peer ── HBONE ──────────► 15008, not redirected
 //!  ztunnel ── as the peer ──► application; the reply carries the connection mark ──► rule ──► table 100 ──► ztunnel
 //! ```
-//! On the node: probes of the kubelet get a source address by which a pod can tell them from other traffic.
-//! Names, chains and the order within each chain are those of Istio ambient's nftables mode, and one rule is ours: what
+//! On the node: probes of the kubelet get a tag or a source address by which a pod tells them ([`crate::probes`]).
+//! Names, chains and the order within each chain are those of Istio ambient's nftables mode, and beside the tag one rule is ours: what
 //! ztunnel says to the application in a client's name is tracked apart from what that client says itself.
+
+mod host;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use capture::contract::{
     BORROWED_SOURCE_MARK, BORROWED_SOURCE_ZONE, CONNECTION_MARK, DNS_PORT, INBOUND_HBONE_PORT,
-    INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE, OUTBOUND_PORT, PACKET_MARK, PROBE_SET_V4,
-    PROBE_SET_V6, PROBE_SOURCE_V4, PROBE_SOURCE_V6, RAW_TABLE, ROUTE_TABLE, RULE_PRIORITY,
+    INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE, OUTBOUND_PORT, PACKET_MARK, RAW_TABLE,
+    ROUTE_TABLE, RULE_PRIORITY,
 };
 
+pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set, tag_plan};
 use crate::enroll::Labels;
+use crate::probes::Probes;
 use crate::rules::{
-    Action, Base, Chain, ChainKind, Family, Hook, Is, Match, Rule, Set, Table, Transport,
+    Action, Base, Chain, ChainKind, Family, Hook, Is, Match, Rule, Table, Transport,
 };
 
 const PREROUTING: &str = "istio-prerouting";
@@ -46,6 +50,7 @@ pub struct PodOptions {
     pub dns: Dns,
     /// Traffic that arrives from these interfaces is outbound: virtual machines and containers nested in the pod.
     pub outbound_interfaces: Vec<String>,
+    pub probes: Probes,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +97,7 @@ impl PodOptions {
                         .collect()
                 })
                 .unwrap_or_default(),
+            probes: Probes::default(),
         }
     }
 }
@@ -207,6 +213,7 @@ fn mangle_table() -> Table {
 
 fn nat_table(options: &PodOptions) -> Table {
     let families = families(options.families);
+    let Probes { sources, tag } = options.probes;
     let mut prerouting = Vec::new();
     for interface in &options.outbound_interfaces {
         let arriving = [
@@ -217,10 +224,11 @@ fn nat_table(options: &PodOptions) -> Table {
         prerouting.push(rule(arriving, Action::Return));
     }
     if options.inbound == Inbound::Captured {
+        prerouting.extend(tag.map(|tag| rule([Match::Syn(tag)], Action::Accept)));
         prerouting.extend(families.clone().map(|family| {
             rule(
                 [
-                    Match::Source(Is::Equal, probe_source(family)),
+                    Match::Source(Is::Equal, sources.of(family)),
                     Match::Transport(Transport::Tcp),
                 ],
                 Action::Accept,
@@ -243,7 +251,7 @@ fn nat_table(options: &PodOptions) -> Table {
         .map(|family| {
             rule(
                 [
-                    Match::Destination(Is::Equal, probe_source(family)),
+                    Match::Destination(Is::Equal, sources.of(family)),
                     Match::Transport(Transport::Tcp),
                 ],
                 Action::Accept,
@@ -374,81 +382,10 @@ fn pod_chains(
     ]
 }
 
-/// What the node needs beside the pods.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HostOptions {
-    pub families: Families,
-    /// The user that the kubelet runs as.
-    pub kubelet_uid: u32,
-    pub probe_v4: Ipv4Addr,
-    pub probe_v6: Ipv6Addr,
-}
-
-impl Default for HostOptions {
-    fn default() -> Self {
-        Self {
-            families: Families::Dual,
-            kubelet_uid: 0,
-            probe_v4: PROBE_SOURCE_V4,
-            probe_v6: PROBE_SOURCE_V6,
-        }
-    }
-}
-
-/// The set that holds captured pods' addresses of one family.
-pub fn probe_set(family: Family) -> Set {
-    let name = match family {
-        Family::V4 => PROBE_SET_V4,
-        Family::V6 => PROBE_SET_V6,
-    };
-    Set { name, family }
-}
-
-/// Everything that must hold in the node's network namespace; the sets' elements are kept apart.
-pub fn host_plan(options: &HostOptions) -> Table {
-    let families = families(options.families);
-    let rules = families
-        .clone()
-        .map(|family| {
-            rule(
-                [
-                    Match::Transport(Transport::Tcp),
-                    Match::SocketOwner(options.kubelet_uid),
-                    Match::DestinationIn(probe_set(family)),
-                ],
-                Action::Snat(match family {
-                    Family::V4 => options.probe_v4.into(),
-                    Family::V6 => options.probe_v6.into(),
-                }),
-            )
-        })
-        .collect();
-    Table {
-        name: NAT_TABLE,
-        sets: families.map(probe_set).collect(),
-        chains: vec![Chain {
-            name: "postrouting",
-            base: Some(Base {
-                kind: ChainKind::Nat,
-                hook: Hook::Postrouting,
-                priority: 100,
-            }),
-            rules,
-        }],
-    }
-}
-
 fn rule<const N: usize>(matches: [Match; N], action: Action) -> Rule {
     Rule {
         matches: matches.into(),
         action,
-    }
-}
-
-fn probe_source(family: Family) -> IpAddr {
-    match family {
-        Family::V4 => PROBE_SOURCE_V4.into(),
-        Family::V6 => PROBE_SOURCE_V6.into(),
     }
 }
 

@@ -14,13 +14,15 @@ use clap::{Parser, ValueEnum};
 use serde::Serialize;
 
 use crate::canary::{self, Failed, Step};
+use crate::install::conflist::Place;
+use crate::probes::Mode;
 use crate::rules::Family;
 
 #[derive(Debug, Parser)]
 #[command(
     name = "redirect preflight",
     about = "Says whether the mesh will work on this node, and what to change if not",
-    after_help = "Examples:\n  redirect preflight                                    # on a node, as root\n  redirect preflight --host-root /host --output json    # in a pod that sees the node's files\n  redirect preflight --kubeconfig admin.conf            # what the CNI is set to is read from the cluster too\n\nThe exit status is 0 if nothing fails, 1 if something does, 2 if the question was not understood."
+    after_help = "Examples:\n  redirect preflight                                    # on a node, as root\n  redirect preflight --host-root /host --in-cluster     # in the agent's pod\n  redirect preflight --kubeconfig admin.conf            # what the CNI is set to is read from the cluster too\n\nThe exit status is 0 if nothing fails, 1 if something does, 2 if the question was not understood."
 )]
 pub struct Arguments {
     /// Where the node's files are
@@ -32,6 +34,22 @@ pub struct Arguments {
     /// File that says how to reach the API server, to read how the CNI is set
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
+    /// Read how the CNI is set as the pod's own service account
+    #[arg(long, conflicts_with = "kubeconfig")]
+    in_cluster: bool,
+    /// How the agent lets the kubelet's probes pass
+    #[arg(long, env = "KUBELET_PROBES", value_enum, default_value_t = Mode::Rewritten)]
+    kubelet_probes: Mode,
+    /// The name of the agent's own network configuration
+    #[arg(
+        long,
+        env = "ISTIO_OWNED_CNI_CONFIG_FILENAME",
+        default_value = "02-istio-cni.conflist"
+    )]
+    owned_cni_config_filename: String,
+    /// Whether the agent has one; otherwise its plugin stands in that of the primary plugin
+    #[arg(long, env = "ISTIO_OWNED_CNI_CONFIG", default_value_t = true, action = clap::ArgAction::Set)]
+    owned_cni_config: bool,
     /// table, for people; json, for scripts
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
@@ -96,13 +114,23 @@ pub fn run(arguments: &Arguments) -> (String, bool) {
         .into_iter()
         .map(|family| tried(family, canary::run(family)))
         .collect();
+    let (probes, finding) = probed(arguments.kubelet_probes, canary::probe);
+    findings.push(finding);
     let root = &arguments.host_root;
     let files = gather::configurations(root, &arguments.cni_net_dir);
-    findings.push(judge::primary(&files));
+    let place = match arguments.owned_cni_config {
+        true => Place::Own,
+        false => Place::Chained,
+    };
+    findings.push(judge::primary(
+        &files,
+        place,
+        &arguments.owned_cni_config_filename,
+    ));
     findings.extend(judge::connections(&gather::connections(root)));
     findings.push(judge::resolver(&gather::resolver(root)));
-    if let Some(kubeconfig) = &arguments.kubeconfig {
-        findings.extend(gather::cluster(kubeconfig));
+    if arguments.in_cluster || arguments.kubeconfig.is_some() {
+        findings.extend(gather::cluster(arguments.kubeconfig.as_deref(), probes));
     }
     let works = findings
         .iter()
@@ -162,6 +190,37 @@ fn tried(family: Family, outcome: Result<(), Failed>) -> Finding {
         Family::V6 => format!("{change}; or AMBIENT_IPV6=false for the agent"),
     };
     Finding::bad(check, level, format!("{what}: {cause}"), change)
+}
+
+/// The mode that an agent ends up with on this kernel, and whether probes pass by it.
+fn probed(wanted: Mode, probe: impl Fn(Mode) -> Result<(), String>) -> (Mode, Finding) {
+    const CHECK: &str = "kubelet probes";
+    let untagged = match (wanted == Mode::Tagged).then(|| probe(Mode::Tagged)) {
+        Some(Ok(())) => {
+            return (
+                wanted,
+                Finding::ok(CHECK, "pass by a tag, from the node's own address"),
+            );
+        }
+        Some(Err(cause)) => Some(cause),
+        None => None,
+    };
+    let finding = match (probe(Mode::Rewritten), untagged) {
+        (Ok(()), None) => Finding::ok(CHECK, "pass by a rewritten source"),
+        (Ok(()), Some(cause)) => Finding::bad(
+            CHECK,
+            Level::Warning,
+            format!("pass by a rewritten source, since they can't be tagged: {cause}"),
+            "KUBELET_PROBES=rewritten for the agent",
+        ),
+        (Err(cause), _) => Finding::bad(
+            CHECK,
+            Level::Failure,
+            format!("do not reach a captured pod: {cause}"),
+            "kernel: CONFIG_NFT_NAT; as a module: modprobe nft_nat",
+        ),
+    };
+    (Mode::Rewritten, finding)
 }
 
 fn table(findings: &[Finding]) -> String {

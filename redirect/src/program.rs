@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use crate::conntrack;
 use crate::nftables::{self, Applied, Changed, Drift, Members, NftError};
-use crate::plan::{self, Families, POD_TABLES, PodPlan};
+use crate::plan::{self, Families, HostOptions, POD_TABLES, PodPlan, TAG_TABLE};
 use crate::resolver;
 use crate::routes::{self, RouteError};
 use crate::rules::{Family, Table};
@@ -114,32 +114,40 @@ pub fn apply_host_rules(netns: &Netns, table: &Table) -> Result<Applied, Program
     })
 }
 
-/// Makes the node's table and sets hold.
+/// Makes the node's tables and sets hold.
 pub fn apply_host(
     netns: &Netns,
-    table: &Table,
-    families: Families,
+    options: &HostOptions,
     members: &Members,
 ) -> Result<Applied, ProgramError> {
-    let (table, members) = (table.clone(), members.clone());
+    let mut tables = vec![plan::host_plan(options)];
+    tables.extend(plan::tag_plan(options, members));
+    let (families, members) = (options.families, members.clone());
     visit(netns, move || {
-        let applied = nftables::apply(std::slice::from_ref(&table), &[NAT_TABLE])?;
+        let applied = nftables::apply(&tables, &[NAT_TABLE, TAG_TABLE])?;
         sync_probe_sets(families, &members)?;
         Ok(applied)
     })
 }
 
-/// Makes the node's sets hold exactly these addresses.
-pub fn sync_host(netns: &Netns, families: Families, members: &Members) -> Result<(), ProgramError> {
-    let members = members.clone();
+/// Makes the node's tags and sets hold exactly these addresses.
+pub fn sync_host(
+    netns: &Netns,
+    options: &HostOptions,
+    members: &Members,
+) -> Result<(), ProgramError> {
+    let tags = plan::tag_plan(options, members);
+    let (families, members) = (options.families, members.clone());
     visit(netns, move || {
-        Ok(sync_probe_sets(families, &members).map(|_| ())?)
+        nftables::apply(tags.as_slice(), &[TAG_TABLE])?;
+        sync_probe_sets(families, &members)?;
+        Ok(())
     })
 }
 
 /// Leaves nothing of ours on the node.
 pub fn remove_host(netns: &Netns) -> Result<(), ProgramError> {
-    visit(netns, || Ok(nftables::remove(&[NAT_TABLE])?))
+    visit(netns, || Ok(nftables::remove(&[NAT_TABLE, TAG_TABLE])?))
 }
 
 fn sync_probe_sets(families: Families, members: &Members) -> Result<Changed, NftError> {

@@ -76,6 +76,21 @@ pub enum Transport {
     Udp,
 }
 
+/// What a SYN may carry in two fields of its header that nobody reads there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tag {
+    pub acknowledgment: u32,
+    pub urgent: u16,
+}
+
+impl Tag {
+    /// As the kernel sends a SYN.
+    pub const NONE: Self = Self {
+        acknowledgment: 0,
+        urgent: 0,
+    };
+}
+
 /// One condition. An address implies its family, a port its transport.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Match {
@@ -91,6 +106,8 @@ pub enum Match {
     ConnectionMark(Is, Mark),
     /// The user that owns the local socket.
     SocketOwner(u32),
+    /// The packet that opens a TCP connection, with this tag.
+    Syn(Tag),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,6 +127,8 @@ pub enum Action {
     OriginalZone(u16),
     /// Rewrites the source.
     Snat(IpAddr),
+    /// Writes the tag into a SYN.
+    Tag(Tag),
 }
 
 impl Family {
@@ -241,6 +260,11 @@ impl fmt::Display for Match {
                 write!(f, "ct mark & {mask:#x} {}{value:#x}", equality(*is))
             }
             Self::SocketOwner(uid) => write!(f, "meta skuid {uid}"),
+            Self::Syn(tag) => write!(
+                f,
+                "tcp flags & (syn | ack) == syn tcp ackseq {} tcp urgptr {}",
+                tag.acknowledgment, tag.urgent
+            ),
         }
     }
 }
@@ -265,6 +289,11 @@ impl fmt::Display for Action {
             Self::RestoreMark => f.write_str("meta mark set ct mark"),
             Self::Zone(zone) => write!(f, "ct zone set {zone}"),
             Self::OriginalZone(zone) => write!(f, "ct original zone set {zone}"),
+            Self::Tag(tag) => write!(
+                f,
+                "tcp ackseq set {} tcp urgptr set {}",
+                tag.acknowledgment, tag.urgent
+            ),
             Self::Snat(address) => write!(f, "snat {} to {address}", ip(Family::of(*address))),
         }
     }

@@ -30,6 +30,7 @@ use crate::enroll::{Candidate, Enrolment, Labels, Network, Settings, enrolment};
 use crate::memory::Sandbox;
 use crate::nftables::Members;
 use crate::plan::{Dns, Families, PodOptions, PodPlan, Reach, pod_plan, reduced_plan};
+use crate::probes::{Key, Probes, Sources};
 use crate::zds_link::Intent;
 use crate::zds_server::Answers;
 pub use pod::{Life, Pod, REDIRECTION_ANNOTATION, Redirection};
@@ -43,6 +44,9 @@ pub struct Options {
     pub enrolment: Settings,
     pub families: Families,
     pub dns: Dns,
+    pub probe_sources: Sources,
+    /// None where probes are rewritten.
+    pub probe_key: Option<Key>,
     /// How long connections that are open when their pod leaves the mesh may go on.
     pub release_deadline: Duration,
 }
@@ -336,7 +340,14 @@ impl State {
     }
 
     fn options_of(&self, pod: &Pod) -> PodOptions {
-        PodOptions::for_pod(&pod.annotations, self.options.families, self.options.dns)
+        let node = &self.options;
+        PodOptions {
+            probes: Probes {
+                sources: node.probe_sources,
+                tag: node.probe_key.as_ref().map(|key| key.tag(&pod.uid)),
+            },
+            ..PodOptions::for_pod(&pod.annotations, node.families, node.dns)
+        }
     }
 
     /// What is captured of a pod where all is as wished, but for DNS that nobody would answer.

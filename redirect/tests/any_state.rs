@@ -31,6 +31,7 @@ use redirect::nftables;
 use redirect::plan::{
     Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, Reach, pod_plan, reduced_plan,
 };
+use redirect::probes::Probes;
 use redirect::program::{self, Programmed};
 use redirect::rules::{
     Action, Base, Chain, ChainKind, Family, Hook, Match, Rule, Set, Table, Transport,
@@ -87,6 +88,7 @@ fn options() -> impl Strategy<Value = PodOptions> {
             },
             dns: if dns { Dns::Captured } else { Dns::Untouched },
             outbound_interfaces: if vms { vec!["vm0".into()] } else { vec![] },
+            probes: Probes::default(),
         },
     )
 }
@@ -252,6 +254,7 @@ fn foreign_table() -> Table {
         inbound: Inbound::Captured,
         dns: Dns::Captured,
         outbound_interfaces: vec!["eth1".into()],
+        probes: Probes::default(),
     })
     .tables
     .remove(1);
@@ -326,6 +329,7 @@ impl Oddity {
                     inbound: Inbound::Captured,
                     dns: Dns::Untouched,
                     outbound_interfaces: vec![],
+                    probes: Probes::default(),
                 });
                 let planned = plan
                     .tables
@@ -684,6 +688,7 @@ fn a_plan_holds_from_each_known_kind_of_remainder() {
         inbound: Inbound::Captured,
         dns: Dns::Captured,
         outbound_interfaces: vec![],
+        probes: Probes::default(),
     });
     let clean = Start {
         tables: vec![],

@@ -14,9 +14,10 @@ use capture::contract::{NAT_TABLE, PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use capture::socket::original_dst;
 use redirect::nftables::{self, Applied, Members};
 use redirect::plan::{
-    Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, host_plan, pod_plan,
-    probe_set,
+    Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, TAG_TABLE, host_plan,
+    pod_plan, probe_set,
 };
+use redirect::probes::{Key, Probes, Sources};
 use redirect::program::{self, Programmed};
 use redirect::rules::{Action, Base, Chain, ChainKind, Family, Hook, Rule, Table};
 use support::{
@@ -30,6 +31,7 @@ fn options() -> PodOptions {
         inbound: Inbound::Captured,
         dns: Dns::Untouched,
         outbound_interfaces: Vec::new(),
+        probes: Probes::default(),
     }
 }
 
@@ -570,11 +572,11 @@ fn each_family_is_routed_on_its_own() {
 #[test]
 fn probes_from_the_node_reach_a_captured_application_with_the_probe_address() {
     let pair = captured_pod();
-    let host = host_plan(&HostOptions::default());
+    let host = HostOptions::default();
     let members: Members = FAMILIES
         .map(|family| (pod_ip(family), "uid-1".to_owned()))
         .into();
-    let applied = program::apply_host(&pair.node, &host, Families::Dual, &members).unwrap();
+    let applied = program::apply_host(&pair.node, &host, &members).unwrap();
     assert_eq!(applied, Applied::Installed);
     let server = application(&pair.pod, 8080);
     let plaintext = proxy(&pair.pod, 15006);
@@ -585,7 +587,7 @@ fn probes_from_the_node_reach_a_captured_application_with_the_probe_address() {
         assert_talk(&mut client, &mut served);
     }
     // A pod that has left the set is not probed by that address any more.
-    program::sync_host(&pair.node, Families::Dual, &Members::new()).unwrap();
+    program::sync_host(&pair.node, &host, &Members::new()).unwrap();
     for family in FAMILIES {
         connect(&pair.node, at(pod_ip(family), 8080)).unwrap();
         let (_, peer) = accept(&plaintext);
@@ -593,10 +595,125 @@ fn probes_from_the_node_reach_a_captured_application_with_the_probe_address() {
     }
 }
 
+/// A pod whose rules know these probes, and the node's view of it under this UID.
+fn probed_pod(probes: Probes, uid: &str) -> (Pair, Members) {
+    let pair = Pair::new();
+    program::apply(
+        &pair.pod,
+        &pod_plan(&PodOptions {
+            probes,
+            ..options()
+        }),
+    )
+    .unwrap();
+    (
+        pair,
+        FAMILIES
+            .map(|family| (pod_ip(family), uid.to_owned()))
+            .into(),
+    )
+}
+
+/// What the node sends to the pod's port 8080 ends at this listener, from this source.
+fn assert_probes_end_at(pair: &Pair, listener: &TcpListener, source: impl Fn(Family) -> IpAddr) {
+    for family in FAMILIES {
+        let mut client = connect(&pair.node, at(pod_ip(family), 8080)).unwrap();
+        let (mut served, peer) = accept(listener);
+        assert_eq!(peer.ip(), source(family));
+        assert_talk(&mut client, &mut served);
+    }
+}
+
+fn tagging() -> (HostOptions, Probes) {
+    let key = Key::new(&[7; 32]);
+    let probes = Probes {
+        tag: Some(key.tag("uid-1")),
+        ..Probes::default()
+    };
+    let host = HostOptions {
+        probe_key: Some(key),
+        ..HostOptions::default()
+    };
+    (host, probes)
+}
+
+#[test]
+fn tagged_probes_keep_the_nodes_address_and_are_rewritten_without_their_tag() {
+    let (host, probes) = tagging();
+    let (pair, mut members) = probed_pod(probes, "uid-1");
+    // More pods than a kubelet takes.
+    members.extend((0..1000).map(|n| (IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, n]), n.to_string())));
+    let server = application(&pair.pod, 8080);
+    let apply = |host| program::apply_host(&pair.node, host, &members).unwrap();
+    let tags = || {
+        pair.node
+            .enter(|| nftables::existing(&[TAG_TABLE]))
+            .unwrap()
+            .unwrap()
+            .len()
+    };
+    assert_eq!(apply(&host), Applied::Installed);
+    assert_eq!(apply(&host), Applied::Unchanged);
+    assert_probes_end_at(&pair, &server, node_ip);
+
+    pair.node
+        .enter(|| nftables::remove(&[TAG_TABLE]))
+        .unwrap()
+        .unwrap();
+    assert_probes_end_at(&pair, &server, probe_source);
+    program::sync_host(&pair.node, &host, &members).unwrap();
+    assert_probes_end_at(&pair, &server, node_ip);
+
+    let rewriting = HostOptions::default();
+    apply(&rewriting);
+    assert_eq!(tags(), 0);
+    assert_probes_end_at(&pair, &server, probe_source);
+    apply(&host);
+    program::remove_host(&pair.node).unwrap();
+    assert_eq!(tags(), 0);
+}
+
+#[test]
+fn neither_another_pods_tag_nor_another_user_of_the_node_passes_as_a_probe() {
+    for (uid, kubelet_uid) in [("uid-2", 0), ("uid-1", 1000)] {
+        let (host, probes) = tagging();
+        let (pair, members) = probed_pod(probes, uid);
+        program::apply_host(
+            &pair.node,
+            &HostOptions {
+                kubelet_uid,
+                ..host
+            },
+            &members,
+        )
+        .unwrap();
+        let server = application(&pair.pod, 8080);
+        assert_probes_end_at(&pair, &proxy(&pair.pod, 15006), node_ip);
+        assert_nobody_came(&server);
+    }
+}
+
+#[test]
+fn probes_pass_from_addresses_of_the_operators_choice() {
+    let sources = Sources {
+        v4: "169.254.9.9".parse().unwrap(),
+        v6: "fd99::9".parse().unwrap(),
+    };
+    let (pair, members) = probed_pod(Probes { sources, tag: None }, "uid-1");
+    let host = HostOptions {
+        probe_sources: sources,
+        ..HostOptions::default()
+    };
+    program::apply_host(&pair.node, &host, &members).unwrap();
+    assert_probes_end_at(&pair, &application(&pair.pod, 8080), |family| {
+        sources.of(family)
+    });
+}
+
 #[test]
 fn the_nodes_sets_hold_exactly_what_is_wanted() {
     let pair = Pair::new();
-    let host = host_plan(&HostOptions::default());
+    let host = HostOptions::default();
     let member = |n: u16, uid: &str| {
         [
             (
@@ -607,7 +724,7 @@ fn the_nodes_sets_hold_exactly_what_is_wanted() {
         ]
     };
     let many: Members = (0..1000).flat_map(|n| member(n, "uid-1")).collect();
-    program::apply_host(&pair.node, &host, Families::Dual, &many).unwrap();
+    program::apply_host(&pair.node, &host, &many).unwrap();
     let sync = |members: &Members| {
         let synced = pair.node.enter(|| {
             FAMILIES.map(|family| nftables::sync_set(NAT_TABLE, probe_set(family), members))
@@ -623,13 +740,13 @@ fn the_nodes_sets_hold_exactly_what_is_wanted() {
     assert_eq!(sync(&other), [nftables::Changed::Yes; 2]);
     assert_eq!(sync(&other), [nftables::Changed::No; 2]);
     // Refilling the rules keeps the elements.
-    let mut damaged = host.clone();
+    let mut damaged = host_plan(&host);
     damaged.chains[0].rules.pop();
     pair.node
         .enter(|| nftables::apply(&[damaged], &[NAT_TABLE]))
         .unwrap()
         .unwrap();
-    program::apply_host(&pair.node, &host, Families::Dual, &other).unwrap();
+    program::apply_host(&pair.node, &host, &other).unwrap();
     assert_eq!(sync(&other), [nftables::Changed::No; 2]);
     program::remove_host(&pair.node).unwrap();
     assert_eq!(

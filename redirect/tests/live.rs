@@ -14,6 +14,7 @@ use capture::contract::NAT_TABLE;
 use capture::socket::original_dst;
 use redirect::nftables;
 use redirect::plan::{Dns, Families, Inbound, PodOptions, Reach, pod_plan, reduced_plan};
+use redirect::probes::Probes;
 use redirect::program::{self, Programmed};
 use redirect::rules::Family;
 use support::{
@@ -27,6 +28,7 @@ fn options() -> PodOptions {
         inbound: Inbound::Captured,
         dns: Dns::Untouched,
         outbound_interfaces: Vec::new(),
+        probes: Probes::default(),
     }
 }
 

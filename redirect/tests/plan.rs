@@ -11,6 +11,7 @@ use redirect::enroll::Labels;
 use redirect::plan::{
     Dns, Families, HostOptions, Inbound, PodOptions, Reach, host_plan, pod_plan, reduced_plan,
 };
+use redirect::probes::Probes;
 
 fn check(name: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -34,6 +35,7 @@ fn options() -> PodOptions {
         inbound: Inbound::Captured,
         dns: Dns::Untouched,
         outbound_interfaces: Vec::new(),
+        probes: Probes::default(),
     }
 }
 

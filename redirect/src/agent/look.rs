@@ -79,16 +79,10 @@ impl Agent {
                 programmed,
             );
         }
-        let Host {
-            netns,
-            table,
-            families,
-        } = &self.parts.host;
-        let (netns, table, families) = (netns.clone(), table.clone(), *families);
+        let Host { netns, options } = self.parts.host.clone();
         let members = self.parts.state.members();
         let wanted = members.clone();
-        let applied =
-            blocking(move || program::apply_host(&netns, &table, families, &wanted)).await;
+        let applied = blocking(move || program::apply_host(&netns, &options, &wanted)).await;
         let programmed = applied.map(|applied| match applied {
             Applied::Unchanged => Programmed::Unchanged,
             Applied::Installed => Programmed::Repaired(vec!["the table was missing".into()]),

@@ -152,6 +152,18 @@ pub fn plan(folder: &Folder, wanted: &Wanted) -> Plan {
     Plan { changes, file }
 }
 
+/// The types of the plugins that ours follows: the CNI in use.
+pub fn primary_plugins(folder: &Folder, own: &str) -> Vec<String> {
+    let Ok((_, list)) = primary(folder, own) else {
+        return Vec::new();
+    };
+    let plugins = list.get("plugins").and_then(Value::as_array);
+    let others = plugins.into_iter().flatten().filter(|one| !is_ours(one));
+    others
+        .filter_map(|one| one["type"].as_str().map(str::to_owned))
+        .collect()
+}
+
 /// What has to change for the plugin to be in no configuration.
 pub fn removal(folder: &Folder, wanted: &Wanted) -> Vec<Change> {
     let of_file = |(name, content): (&String, &Result<Vec<u8>, String>)| {

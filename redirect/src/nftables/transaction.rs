@@ -1,19 +1,27 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Changes that take effect together or not at all: one netlink batch.
 
+use std::io;
 use std::net::IpAddr;
+use std::os::fd::AsRawFd as _;
 
 use netlink_bindings::nftables::{self, Nfgenmsg};
-use netlink_bindings::traits::Pusher;
+use netlink_bindings::traits::{NetlinkChained as _, Pusher};
 use netlink_bindings::utils::{finalize_nested_header, push_nested_header};
-use netlink_socket2::{NetlinkSocket, ReplyError};
+use nix::errno::Errno;
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
+    sockopt,
+};
 
 use super::{NftError, comment, hook_number, inet};
 use crate::expression::lower;
 use crate::rules::{Chain, Family, Set, Table};
 
-/// The library counts acknowledgements in words of 64 and takes an exact multiple for "all arrived".
-const ACKNOWLEDGEMENT_WORD: usize = 64;
+/// What the kernel charges a socket for one step or its acknowledgement, and to spare.
+const ROOM_PER_STEP: usize = 2048;
+/// Holds an error with the longest message that it may quote.
+const MAX_REPLY: usize = 128 << 10;
 const NFTA_LIST_ELEM: u16 = 1;
 const NLMSG_HEADER: usize = 16;
 // The kernel stores these for the nft tool.
@@ -32,8 +40,6 @@ pub(super) enum Put {
 pub(super) struct Transaction {
     chain: nftables::Chained<'static>,
     doing: Vec<(String, Vec<u8>)>,
-    /// A table that will exist afterwards.
-    table: Option<String>,
 }
 
 impl Default for Transaction {
@@ -43,7 +49,6 @@ impl Default for Transaction {
         Self {
             chain,
             doing: Vec::new(),
-            table: None,
         }
     }
 }
@@ -61,7 +66,6 @@ impl Transaction {
     }
 
     fn add_table(&mut self, name: &str) {
-        self.table = Some(name.to_owned());
         let start = self.mark();
         self.chain
             .request()
@@ -185,7 +189,6 @@ impl Transaction {
     }
 
     pub(super) fn add_elements(&mut self, table: &str, set: Set, members: &[(&IpAddr, &String)]) {
-        self.table = Some(table.to_owned());
         let start = self.mark();
         {
             let mut request = self.chain.request().set_create().op_newsetelem_do(&inet());
@@ -219,7 +222,6 @@ impl Transaction {
         set: Set,
         members: &[(&IpAddr, &String)],
     ) {
-        self.table = Some(table.to_owned());
         let start = self.mark();
         {
             let mut request = self.chain.request().op_delsetelem_do(&inet());
@@ -250,29 +252,56 @@ impl Transaction {
         if self.doing.is_empty() {
             return Ok(());
         }
-        let with_frame = self.doing.len() + 2;
-        if with_frame.is_multiple_of(ACKNOWLEDGEMENT_WORD)
-            && let Some(table) = self.table.clone()
-        {
-            self.add_table(&table);
-        }
         self.chain.request().op_batch_end_do(&batch());
         let messages = self.chain.finalize();
-        let mut socket = NetlinkSocket::new();
-        let sent = socket
-            .request_chained(&messages)
-            .map_err(ReplyError::from)
-            .and_then(|mut replies| replies.recv_all());
-        sent.map_err(|error| NftError::Refused {
-            doing: blame(&self.doing, &error),
-            cause: error.to_string(),
+        let (errno, refused) = match exchange(messages.payload(), self.doing.len()) {
+            Ok(None) => return Ok(()),
+            Ok(Some(refusal)) => refusal,
+            Err(errno) => (errno, Vec::new()),
+        };
+        Err(NftError::Refused {
+            doing: blame(&self.doing, &refused),
+            cause: io::Error::from(errno).to_string(),
         })
     }
 }
 
+/// Sends a batch, and returns the kernel's first refusal with the message that it quotes. On a socket of our own: a batch
+/// and all of its acknowledgements have to fit into the buffers at once, and those of the library hold some 250 steps.
+fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno, Vec<u8>)>> {
+    let netlink = socket(
+        AddressFamily::Netlink,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::NetlinkNetFilter,
+    )?;
+    let room = MAX_REPLY + batch.len() + steps * ROOM_PER_STEP;
+    // Refused in a user namespace, where no probes are tagged and the usual size does.
+    _ = setsockopt(&netlink, sockopt::SndBufForce, &room);
+    _ = setsockopt(&netlink, sockopt::RcvBufForce, &room);
+    send(netlink.as_raw_fd(), batch, MsgFlags::empty())?;
+    // The kernel has worked through the batch by now. Each answer: a header, the error or 0, the message that is meant.
+    let mut buffer = vec![0; MAX_REPLY];
+    loop {
+        let length = match recv(netlink.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
+            Err(Errno::EAGAIN) => return Ok(None),
+            received => received?,
+        };
+        let body = buffer.get(NLMSG_HEADER..length).unwrap_or_default();
+        let (error, quoted) = body.split_first_chunk().ok_or(Errno::EBADMSG)?;
+        let error = i32::from_ne_bytes(*error);
+        if error != 0 {
+            let refused = quoted.get(NLMSG_HEADER..).unwrap_or_default();
+            return Ok(Some((
+                Errno::from_raw(error.saturating_neg()),
+                refused.to_vec(),
+            )));
+        }
+    }
+}
+
 /// The kernel sends the message that it refused back: find out what we were doing with it.
-fn blame(doing: &[(String, Vec<u8>)], error: &ReplyError) -> String {
-    let refused = error.request().unwrap_or_default();
+fn blame(doing: &[(String, Vec<u8>)], refused: &[u8]) -> String {
     doing
         .iter()
         .filter(|(_, payload)| refused.starts_with(payload))

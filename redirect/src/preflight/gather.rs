@@ -9,6 +9,7 @@ use http::Request;
 
 use super::judge::{self, Connections, Files, Map};
 use super::{Finding, Level};
+use crate::probes::Mode;
 
 fn below(root: &Path, path: &Path) -> std::path::PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
@@ -50,46 +51,47 @@ pub(super) fn resolver(root: &Path) -> Result<String, String> {
     text.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// What the CNIs whose settings matter are set to.
-pub(super) fn cluster(kubeconfig: &Path) -> Vec<Finding> {
+/// What the CNIs whose settings matter are set to; without a kubeconfig the pod's own account asks.
+pub(super) fn cluster(kubeconfig: Option<&Path>, probes: Mode) -> Vec<Finding> {
     const CILIUM: &str = "/api/v1/namespaces/kube-system/configmaps/cilium-config";
     const CALICO: &str = "/apis/crd.projectcalico.org/v1/felixconfigurations/default";
-    let asked = |path: &'static str, part: &'static str, judge: fn(&Map) -> Vec<Finding>| match ask(
-        kubeconfig, path,
-    ) {
-        Ok(None) => Vec::new(),
-        Ok(Some(found)) => {
-            let settings = found[part].as_object().into_iter().flatten();
-            let text = |value: &serde_json::Value| match value.as_str() {
-                Some(text) => text.to_owned(),
-                None => value.to_string(),
-            };
-            judge(
-                &settings
-                    .map(|(key, value)| (key.clone(), text(value)))
-                    .collect(),
-            )
-        }
-        Err(cause) => vec![Finding::bad(
-            "settings of the CNI",
-            Level::Warning,
-            format!("{path}: {cause}"),
-            "--kubeconfig of somebody who may read it",
-        )],
-    };
-    let mut findings = asked(CILIUM, "data", judge::cilium);
-    findings.extend(asked(CALICO, "spec", judge::calico));
+    let asked =
+        |path: &'static str, part: &'static str, judge: &dyn Fn(&Map) -> Vec<Finding>| match ask(
+            kubeconfig, path,
+        ) {
+            Ok(None) => Vec::new(),
+            Ok(Some(found)) => {
+                let settings = found[part].as_object().into_iter().flatten();
+                let text = |value: &serde_json::Value| match value.as_str() {
+                    Some(text) => text.to_owned(),
+                    None => value.to_string(),
+                };
+                judge(
+                    &settings
+                        .map(|(key, value)| (key.clone(), text(value)))
+                        .collect(),
+                )
+            }
+            Err(cause) => vec![Finding::bad(
+                "settings of the CNI",
+                Level::Warning,
+                format!("{path}: {cause}"),
+                "--kubeconfig of somebody who may read it",
+            )],
+        };
+    let mut findings = asked(CILIUM, "data", &|settings| judge::cilium(settings, probes));
+    findings.extend(asked(CALICO, "spec", &judge::calico));
     findings
 }
 
 /// None where there is no such object.
-fn ask(kubeconfig: &Path, path: &str) -> Result<Option<serde_json::Value>, String> {
+fn ask(kubeconfig: Option<&Path>, path: &str) -> Result<Option<serde_json::Value>, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
     runtime.block_on(async {
-        let connection = Connection::kubeconfig(kubeconfig).await;
+        let connection = Connection::open(kubeconfig).await;
         let client = connection
             .and_then(|connection| connection.client())
             .map_err(|error| error.to_string())?;

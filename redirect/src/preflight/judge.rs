@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use super::{Finding, Level};
 use crate::install::conflist::{self, Place, Wanted};
+use crate::probes::Mode;
 
 /// Files by name, or why there are none.
 pub type Files = Result<conflist::Folder, String>;
@@ -18,8 +19,8 @@ pub struct Connections {
     pub limit: u64,
 }
 
-/// Is there a configuration that the plugin can follow?
-pub fn primary(files: &Files) -> Finding {
+/// Is there a configuration that the plugin can follow, and of which CNI?
+pub fn primary(files: &Files, place: Place, own: &str) -> Finding {
     const CHECK: &str = "CNI configuration";
     let folder = match files {
         Ok(folder) => folder,
@@ -34,14 +35,23 @@ pub fn primary(files: &Files) -> Finding {
         .map(|(name, content)| (name.clone(), content.clone()))
         .collect();
     let wanted = Wanted {
-        place: Place::Own,
-        own: "02-istio-cni.conflist".to_owned(),
+        place,
+        own: own.to_owned(),
         entry: conflist::entry("/var/run/istio-cni".as_ref(), &[], "istio-system"),
     };
     let plan = conflist::plan(&folder, &wanted);
     match plan.file {
-        Ok(_) if plan.changes.is_empty() => Finding::ok(CHECK, "the plugin is installed"),
-        Ok(file) => Finding::ok(CHECK, format!("the plugin can be installed in {file}")),
+        Ok(file) => {
+            let primary = conflist::primary_plugins(&folder, own).join(", ");
+            let is = match conflist::removal(&folder, &wanted).is_empty() {
+                true => "can be",
+                false => "is",
+            };
+            Finding::ok(
+                CHECK,
+                format!("the plugin {is} installed in {file}, after {primary}"),
+            )
+        }
         Err(missing @ conflist::Missing::Second { .. }) => {
             let change = "ISTIO_OWNED_CNI_CONFIG_FILENAME of the agent";
             Finding::bad(CHECK, Level::Failure, missing.to_string(), change)
@@ -93,7 +103,7 @@ pub fn resolver(text: &Result<String, String>) -> Finding {
 }
 
 /// Cilium's ConfigMap `cilium-config`.
-pub fn cilium(settings: &Map) -> Vec<Finding> {
+pub fn cilium(settings: &Map, probes: Mode) -> Vec<Finding> {
     const CHECK: &str = "Cilium";
     let is = |key: &str, value: &str| settings.get(key).is_some_and(|found| found == value);
     let mut findings = Vec::new();
@@ -105,7 +115,7 @@ pub fn cilium(settings: &Map) -> Vec<Finding> {
             "Helm value cni.exclusive=false",
         ));
     }
-    if is("enable-bpf-masquerade", "true") {
+    if probes == Mode::Rewritten && is("enable-bpf-masquerade", "true") {
         findings.push(Finding::bad(
             CHECK,
             Level::Failure,

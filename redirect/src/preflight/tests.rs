@@ -43,8 +43,10 @@ fn each_setting_of_a_cni_that_hinders_is_named() {
             &[EXCLUSIVE, MASQUERADE, SOCKETS],
         ),
     ] {
-        check(&judge::cilium(&settings(pairs)), changes);
+        check(&judge::cilium(&settings(pairs), Mode::Rewritten), changes);
     }
+    let masquerades = settings(&[("enable-bpf-masquerade", "true")]);
+    check(&judge::cilium(&masquerades, Mode::Tagged), &[]);
     let ebpf = judge::calico(&settings(&[("bpfEnabled", "true")]));
     assert_eq!(ebpf[0].level, Level::Warning);
     assert!(
@@ -77,22 +79,36 @@ fn a_nodes_files_are_judged() {
         Level::Warning
     );
 
+    let primary = |files: &judge::Files| judge::primary(files, Place::Own, "02-istio-cni.conflist");
     let file =
         |name: &str, text: &str| Ok([(name.to_owned(), Ok(text.as_bytes().to_vec()))].into());
     let list = r#"{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge"}]}"#;
-    assert_eq!(
-        judge::primary(&file("10-pods.conflist", list)).level,
-        Level::Ok
+    assert_eq!(primary(&file("10-pods.conflist", list)).level, Level::Ok);
+    let ours = list.replace("}]", r#"}, {"type": "istio-cni"}]"#);
+    let both = [
+        ("02-istio-cni.conflist", &*ours),
+        ("10-pods.conflist", list),
+    ];
+    let installed = Ok(both
+        .map(|(name, text)| (name.to_owned(), Ok(text.as_bytes().to_vec())))
+        .into());
+    assert!(
+        primary(&installed)
+            .says
+            .starts_with("the plugin is installed")
     );
+    // What the finding below tells to change does help.
+    let early = file("00-first.conflist", list);
+    check(&[judge::primary(&early, Place::Own, "00-a.conflist")], &[]);
     for (name, part) in [
         ("00-first.conflist", "FILENAME"),
         ("10-pods.bak", "CNI first"),
     ] {
-        let found = judge::primary(&file(name, list));
+        let found = primary(&file(name, list));
         assert_eq!(found.level, Level::Failure);
         assert!(found.change.as_ref().unwrap().contains(part), "{found:?}");
     }
-    assert_eq!(judge::primary(&Err("gone".into())).level, Level::Failure);
+    assert_eq!(primary(&Err("gone".into())).level, Level::Failure);
 }
 
 #[test]
@@ -117,6 +133,8 @@ fn the_canary_works_here_and_the_report_says_so_to_people_and_scripts() {
     for line in [
         "ok    capture of IPv4",
         "ok    capture of IPv6",
+        "ok    kubelet probes",
+        "the plugin can be installed in 02-istio-cni.conflist, after bridge",
         "10.0.0.10",
     ] {
         assert!(text.contains(line), "{line} is not in:\n{text}");
@@ -156,5 +174,22 @@ fn what_the_kernel_refuses_is_named_with_what_to_change() {
         let found = tried(Family::V6, failed());
         assert_eq!(found.level, Level::Warning);
         assert!(found.change.unwrap().contains("AMBIENT_IPV6=false"));
+    }
+}
+
+#[test]
+fn probes_are_rewritten_where_the_kernel_writes_no_tag() {
+    use Mode::{Rewritten, Tagged};
+    for (wanted, working, expected) in [
+        (Tagged, &[Tagged, Rewritten][..], (Tagged, Level::Ok)),
+        (Rewritten, &[Tagged, Rewritten], (Rewritten, Level::Ok)),
+        (Tagged, &[Rewritten], (Rewritten, Level::Warning)),
+        (Tagged, &[], (Rewritten, Level::Failure)),
+    ] {
+        let (mode, finding) = probed(wanted, |mode| match working.contains(&mode) {
+            true => Ok(()),
+            false => Err("EPERM".to_owned()),
+        });
+        assert_eq!((mode, finding.level), expected, "{finding:?}");
     }
 }

@@ -51,6 +51,8 @@ fn state(sandboxes: &[Sandbox]) -> State {
         enrolment: Settings::default(),
         families: Families::Dual,
         dns: Dns::Untouched,
+        probe_sources: Sources::default(),
+        probe_key: None,
         release_deadline: Duration::from_secs(300),
     };
     let sandboxes = sandboxes
