@@ -1,8 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Pure: can a ztunnel do its work, by what it says of itself; and is the mesh installed whole, by what the API server
-//! says ([`install`]).
+//! says ([`install`]). [`nodes`] judges preflights and versions, [`control_plane`] the authority and who is in sync.
 
+pub(crate) mod control_plane;
 pub(crate) mod install;
+pub(crate) mod nodes;
 
 use std::fmt::Write as _;
 
@@ -24,6 +26,16 @@ pub(crate) struct Finding {
     pub(crate) category: String,
     pub(crate) level: Level,
     pub(crate) says: String,
+}
+
+impl Finding {
+    pub(crate) fn new(category: &str, level: Level, says: String) -> Self {
+        Self {
+            category: category.to_owned(),
+            level,
+            says,
+        }
+    }
 }
 
 pub(crate) fn works(findings: &[Finding]) -> bool {
@@ -162,8 +174,26 @@ mod tests {
     use time::macros::datetime;
 
     use super::*;
+    use crate::ztunnels::Answer;
 
     const NOW: OffsetDateTime = datetime!(2026-01-01 00:00 UTC);
+
+    pub(super) fn answer(said: Value) -> Answer {
+        Answer {
+            who: "a".to_owned(),
+            said: Ok(said),
+        }
+    }
+
+    pub(super) fn silence() -> Answer {
+        Answer {
+            who: "a".to_owned(),
+            said: Err(admin::Error {
+                asked: "a".to_owned(),
+                cause: "refused".to_owned(),
+            }),
+        }
+    }
 
     fn dump() -> Value {
         json!({

@@ -109,6 +109,23 @@ impl Cluster {
         self.run(&arguments, None).map(drop)
     }
 
+    /// The JSON that a command prints in a pod, whatever its exit status: a report of failures is a report.
+    pub(crate) fn exec(
+        &self,
+        namespace: &str,
+        pod: &str,
+        command: &[&str],
+    ) -> Result<Value, Error> {
+        let arguments = [&["exec", "-n", namespace, pod, LIMIT, "--"], command].concat();
+        let (answer, complaint) = self.output(&arguments, None)?;
+        serde_json::from_slice(&answer).map_err(|error| {
+            self.error(
+                &arguments,
+                complaint.unwrap_or_else(|| format!("the answer: {error}")),
+            )
+        })
+    }
+
     /// A way to a port that a pod opens for itself alone.
     pub(crate) fn forward(&self, namespace: &str, pod: &str, port: u16) -> Result<Forward, Error> {
         let (pod, port) = (format!("pod/{pod}"), format!(":{port}"));
@@ -155,6 +172,18 @@ impl Cluster {
     }
 
     fn run(&self, arguments: &[&str], stdin: Option<&Value>) -> Result<Vec<u8>, Error> {
+        match self.output(arguments, stdin)? {
+            (answer, None) => Ok(answer),
+            (_, Some(complaint)) => Err(self.error(arguments, complaint)),
+        }
+    }
+
+    /// What kubectl prints, and its complaint if it fails.
+    fn output(
+        &self,
+        arguments: &[&str],
+        stdin: Option<&Value>,
+    ) -> Result<(Vec<u8>, Option<String>), Error> {
         let failed = |cause: String| self.error(arguments, cause);
         let given = match stdin {
             Some(_) => Stdio::piped(),
@@ -174,9 +203,9 @@ impl Cluster {
         let status = child.wait().map_err(|error| failed(error.to_string()))?;
         let complaint = String::from_utf8_lossy(&complaint).trim().to_owned();
         match status.success() {
-            true => Ok(answer),
-            false if complaint.is_empty() => Err(failed(status.to_string())),
-            false => Err(failed(complaint)),
+            true => Ok((answer, None)),
+            false if complaint.is_empty() => Ok((answer, Some(status.to_string()))),
+            false => Ok((answer, Some(complaint))),
         }
     }
 

@@ -24,8 +24,8 @@ use serde_json::Value;
 use time::OffsetDateTime;
 
 use self::admin::{Error, Question};
-use self::check::Finding;
-use self::ztunnels::Ztunnels;
+use self::check::{Finding, control_plane, nodes};
+use self::ztunnels::{ISTIOD_ADMIN_PORT, Ztunnels};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -55,7 +55,7 @@ enum Command {
     },
     /// Says what would become of a connection, or of the last minutes' traffic under a policy
     #[command(
-        after_help = "Examples:\n  ambient explain shop/web-7c5 cart.shop:80\n  ambient explain 10.0.0.7 10.96.0.2:80 --ztunnel 10.0.0.1:15000 --output json\n  ambient explain shop/web-7c5 cart.shop:80 --waypoint 127.0.0.1:15000 --method POST --path /items --header 'x-user: a'\n  ambient explain --policy deny.yaml\n\nThe client's own node answers best. The exit status is 1 if the connection would not be allowed."
+        after_help = "Examples:\n  ambient explain shop/web-7c5 cart.shop:80\n  ambient explain 10.0.0.7 10.96.0.2:80 --ztunnel 10.0.0.1:15000 --output json\n  ambient explain shop/web-7c5 cart.shop:80 --waypoint shop/waypoint --method POST --path /items --header 'x-user: a'\n  ambient explain --policy deny.yaml\n\nThe client's own node answers best. The exit status is 1 if the connection would not be allowed."
     )]
     Explain {
         /// NAMESPACE/POD, or an address
@@ -202,7 +202,10 @@ fn explained(
             text += &format!("note         no waypoint is on the way: {waypoint} was not asked\n");
             continue;
         };
-        let told = admin::ask(waypoint, Question::Get(question))?;
+        let instances = asked
+            .ztunnels
+            .ask_waypoint(waypoint, Question::Get(question))?;
+        let told = explain::best(instances.into_iter().map(|one| one.said))?;
         text += &request.table(waypoint, &told);
         is_allowed &= explain::allowed(&told);
         requests.push(told);
@@ -210,7 +213,7 @@ fn explained(
     if !requests.is_empty() {
         answer["requests"] = requests.into();
     } else if question.is_some() && waypoints.is_empty() {
-        text += "note         --waypoint HOST:PORT asks the waypoint about a request\n";
+        text += "note         --waypoint NAMESPACE/NAME asks the waypoint about a request\n";
     }
     let text = match asked.output {
         Output::Table => text,
@@ -230,11 +233,12 @@ fn checked(asked: &Asked) -> (String, ExitCode) {
         for part in check::install::parts(namespace) {
             findings.extend(part.judge(ztunnels.cluster.get(&part.path)));
         }
+        findings.extend(checked_inside(ztunnels));
     }
     let now = OffsetDateTime::now_utc();
     match ztunnels.ask(DUMP) {
         Ok(answers) => {
-            let judged = |one: ztunnels::Answer| check::judge(&one.ztunnel, one.said, now);
+            let judged = |one: ztunnels::Answer| check::judge(&one.who, one.said, now);
             findings.extend(answers.into_iter().flat_map(judged));
         }
         Err(error) => findings.push(Finding {
@@ -251,6 +255,29 @@ fn checked(asked: &Asked) -> (String, ExitCode) {
         true => (text, ExitCode::SUCCESS),
         false => (text, ExitCode::FAILURE),
     }
+}
+
+/// What only the mesh's own pods can tell. That there are none is a finding of the installation.
+fn checked_inside(ztunnels: &Ztunnels) -> Vec<Finding> {
+    let own = match ztunnels.own_pods() {
+        Ok(own) => own,
+        Err(error) => {
+            return vec![Finding::new(
+                "pods of the mesh",
+                check::Level::Warning,
+                format!("can't be seen: {error}"),
+            )];
+        }
+    };
+    let mut findings = nodes::versions(own.replicas.iter().chain(&own.agents).chain(&own.ztunnels));
+    let preflights = ztunnels.run_in_each(&own.agents, &nodes::PREFLIGHT);
+    findings.extend(preflights.iter().flat_map(nodes::preflight));
+    let page = |path| ztunnels.ask_each(&own.replicas, ISTIOD_ADMIN_PORT, Question::Get(path));
+    findings.extend(control_plane::authority(&page("/debug/ca")));
+    findings.extend(control_plane::configuration(&page("/debug/problems")));
+    let proxies: Vec<String> = own.ztunnels.iter().map(|pod| pod.name.clone()).collect();
+    findings.extend(control_plane::sync(&page("/debug/connections"), &proxies));
+    findings
 }
 
 fn json(value: &Value) -> String {

@@ -25,8 +25,8 @@ pub(crate) struct Tried {
     /// Admin address of istiod-lite, instead of a cluster's, which says whom a policy concerns
     #[arg(long, value_name = "HOST:PORT", requires = "policy")]
     istiod: Option<String>,
-    /// Admin address of a waypoint, for policies with targetRefs, or for what becomes of requests; may be given again
-    #[arg(long, value_name = "HOST:PORT")]
+    /// A waypoint of the cluster, or the admin address of one: for policies with targetRefs, or for what becomes of requests; may be given again
+    #[arg(long, value_name = "NAMESPACE/NAME|HOST:PORT")]
     pub(crate) waypoint: Vec<String>,
 }
 
@@ -51,14 +51,15 @@ pub(crate) fn run(file: &Path, tried: &Tried, ztunnels: &Ztunnels) -> Result<Val
     if let Some(body) = told.get("ztunnel").filter(|body| !body.is_null()) {
         let body = body.to_string();
         for one in ztunnels.ask(Question::Post("/debug/dry-run", &body))? {
-            answered(format!("ztunnel {}", one.ztunnel), one.said);
+            answered(format!("ztunnel {}", one.who), one.said);
         }
     }
     if let Some(body) = told.get("waypoint").filter(|body| !body.is_null()) {
         let body = body.to_string();
-        for address in &tried.waypoint {
-            let said = admin::ask(address, Question::Post("/debug/dry-run", &body));
-            answered(format!("waypoint {address}"), said);
+        for waypoint in &tried.waypoint {
+            for one in ztunnels.ask_waypoint(waypoint, Question::Post("/debug/dry-run", &body))? {
+                answered(format!("waypoint {}", one.who), one.said);
+            }
         }
     }
     told["answers"] = answers.into();

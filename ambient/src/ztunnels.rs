@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Which ztunnels are asked, and their answers: those of a cluster, found and reached through its API server, or those at
-//! addresses that somebody names.
+//! addresses that somebody names. The control plane, agents and waypoints are reached in the same way.
 
 use clap::Args;
 use serde_json::Value;
@@ -10,7 +10,8 @@ use crate::kubectl::{Cluster, name};
 use crate::ps::{items, text};
 
 const ADMIN_PORT: u16 = 15000;
-const ISTIOD_ADMIN_PORT: u16 = 8080;
+pub(crate) const ISTIOD_ADMIN_PORT: u16 = 8080;
+const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 /// As many are asked at once.
 const AT_ONCE: usize = 16;
 
@@ -29,9 +30,9 @@ pub(crate) struct Ztunnels {
     pub(crate) cluster: Cluster,
 }
 
-/// What a ztunnel says.
+/// What one of them says.
 pub(crate) struct Answer {
-    pub(crate) ztunnel: String,
+    pub(crate) who: String,
     pub(crate) said: Result<Value, Error>,
 }
 
@@ -48,15 +49,70 @@ impl Ztunnels {
     pub(crate) fn ask(&self, question: Question<'_>) -> Result<Vec<Answer>, Error> {
         if !self.of_cluster() {
             return Ok(at_once(&self.ztunnel, |address| Answer {
-                ztunnel: address.clone(),
+                who: address.clone(),
                 said: admin::ask(address, question),
             }));
         }
         let pods = self.running("ztunnel", self.node.as_deref())?;
-        Ok(at_once(&pods, |pod| Answer {
-            ztunnel: format!("{} ({})", pod.node, pod.name),
-            said: self.ask_pod(pod, ADMIN_PORT, question),
-        }))
+        Ok(self.ask_each(&pods, ADMIN_PORT, question))
+    }
+
+    /// What a waypoint answers: the one at HOST:PORT, or each instance of the cluster's NAMESPACE/NAME.
+    ///
+    /// # Errors
+    /// No instance of it can be found.
+    pub(crate) fn ask_waypoint(
+        &self,
+        waypoint: &str,
+        question: Question<'_>,
+    ) -> Result<Vec<Answer>, Error> {
+        let Some((namespace, gateway)) = waypoint.split_once('/') else {
+            return Ok(vec![Answer {
+                who: waypoint.to_owned(),
+                said: admin::ask(waypoint, question),
+            }]);
+        };
+        let failed = |cause| Error {
+            asked: format!("waypoint {waypoint}"),
+            cause,
+        };
+        name(namespace).and(name(gateway)).map_err(failed)?;
+        let found = self
+            .cluster
+            .get(&list(namespace, (GATEWAY_NAME, gateway)))?;
+        let pods = pods(&found, None);
+        if pods.is_empty() {
+            return Err(failed("it has no pod".to_owned()));
+        }
+        Ok(self.ask_each(&pods, ADMIN_PORT, question))
+    }
+
+    /// The mesh's own pods that are not on their way out; of agents and ztunnels those of the node that is asked for.
+    pub(crate) fn own_pods(&self) -> Result<OwnPods, Error> {
+        let staying = |label, node| -> Result<Vec<Pod>, Error> {
+            let mut pods = pods(
+                &self.cluster.get(&list(&self.system_namespace, label))?,
+                node,
+            );
+            pods.retain(|pod| !pod.leaves);
+            Ok(pods)
+        };
+        Ok(OwnPods {
+            replicas: staying(("app", "istiod"), None)?,
+            agents: staying(("k8s-app", "istio-cni-node"), self.node.as_deref())?,
+            ztunnels: staying(("app", "ztunnel"), self.node.as_deref())?,
+        })
+    }
+
+    pub(crate) fn ask_each(&self, pods: &[Pod], port: u16, question: Question<'_>) -> Vec<Answer> {
+        at_once(pods, |pod| pod.answer(self.ask_pod(pod, port, question)))
+    }
+
+    /// What a command prints in each of these.
+    pub(crate) fn run_in_each(&self, pods: &[Pod], command: &[&str]) -> Vec<Answer> {
+        at_once(pods, |pod| {
+            pod.answer(self.cluster.exec(&pod.namespace, &pod.name, command))
+        })
     }
 
     /// What the cluster's control plane answers, of which any replica knows the same.
@@ -77,8 +133,7 @@ impl Ztunnels {
 
     /// The pods of one of the mesh's own programs.
     fn running(&self, app: &str, node: Option<&str>) -> Result<Vec<Pod>, Error> {
-        let namespace = &self.system_namespace;
-        let list = format!("/api/v1/namespaces/{namespace}/pods?labelSelector=app%3D{app}");
+        let list = list(&self.system_namespace, ("app", app));
         let found = self.cluster.get(&list)?;
         let pods = pods(&found, node);
         if pods.is_empty() {
@@ -98,17 +153,40 @@ impl Ztunnels {
                 cause: format!("it is {}", pod.phase),
             });
         }
-        let namespace = &self.system_namespace;
-        let way = self.cluster.forward(namespace, &pod.name, port)?;
+        let way = self.cluster.forward(&pod.namespace, &pod.name, port)?;
         admin::ask(&way.address, question)
     }
 }
 
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Pod {
-    node: String,
-    name: String,
-    phase: String,
+pub(crate) struct OwnPods {
+    /// Of the control plane.
+    pub(crate) replicas: Vec<Pod>,
+    pub(crate) agents: Vec<Pod>,
+    pub(crate) ztunnels: Vec<Pod>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Pod {
+    pub(crate) node: String,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) phase: String,
+    pub(crate) image: String,
+    pub(crate) leaves: bool,
+}
+
+impl Pod {
+    fn answer(&self, said: Result<Value, Error>) -> Answer {
+        Answer {
+            who: format!("{} ({})", self.node, self.name),
+            said,
+        }
+    }
+}
+
+/// Where the API server lists the pods with a label.
+fn list(namespace: &str, (key, value): (&str, &str)) -> String {
+    format!("/api/v1/namespaces/{namespace}/pods?labelSelector={key}%3D{value}")
 }
 
 /// Those of a list that are on this node, or on any.
@@ -116,8 +194,11 @@ fn pods(list: &Value, node: Option<&str>) -> Vec<Pod> {
     let items = items(list, "items");
     let found = items.into_iter().map(|pod| Pod {
         node: text(&pod["spec"]["nodeName"]),
+        namespace: text(&pod["metadata"]["namespace"]),
         name: text(&pod["metadata"]["name"]),
         phase: text(&pod["status"]["phase"]),
+        image: text(&pod["spec"]["containers"][0]["image"]),
+        leaves: !pod["metadata"]["deletionTimestamp"].is_null(),
     });
     let mut pods: Vec<Pod> = found
         .filter(|pod| node.is_none_or(|node| pod.node == node))
@@ -169,7 +250,7 @@ mod tests {
     fn every_answer_stands_where_its_question_stood() {
         let asked: Vec<usize> = (0..AT_ONCE * 2 + 1).collect();
         let answers = at_once(&asked, |number| Answer {
-            ztunnel: number.to_string(),
+            who: number.to_string(),
             said: Ok(json!(number)),
         });
         let numbers: Vec<Value> = answers.into_iter().map(|one| one.said.unwrap()).collect();
