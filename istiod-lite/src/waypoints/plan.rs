@@ -135,7 +135,7 @@ pub(super) fn class(object: ObjectKey) -> Task {
         "metadata": {"name": object.name},
         "spec": {
             "controllerName": wellknown::MESH_CONTROLLER,
-            "description": "A proxy in the mesh for the services and workloads that ask for one (istio.io/use-waypoint)",
+            "description": "Proxies for the services and workloads that ask for a waypoint",
         },
     });
     Task::Make { object, body }

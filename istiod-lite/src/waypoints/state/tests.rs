@@ -432,3 +432,13 @@ fn a_gateway_is_of_the_revision_that_it_or_its_namespace_names() {
     check(&["canary"], Some("canary"), None, true);
     check(&["canary", "default"], None, None, true);
 }
+
+#[test]
+fn the_class_is_described_within_the_64_bytes_that_the_gateway_api_allows() {
+    let class = ObjectKey::cluster_wide(Kind::GatewayClass, CLASS);
+    let Task::Make { body, .. } = plan::class(class) else {
+        panic!("the class is not made");
+    };
+    let description = body["spec"]["description"].as_str().unwrap();
+    assert!(description.len() <= 64, "{description}");
+}
