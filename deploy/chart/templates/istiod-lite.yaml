@@ -245,6 +245,8 @@ spec:
       - maxSkew: 1
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
+        # Without the pods that an update replaces, or all new ones may land on one node.
+        matchLabelKeys: [pod-template-hash]
         labelSelector:
           matchLabels: {app: istiod}
       nodeSelector: {kubernetes.io/os: linux}
@@ -282,6 +284,12 @@ spec:
           httpGet: {path: /ready, port: http}
           periodSeconds: 3
           timeoutSeconds: 5
+        # It listens once it has its authority, for which it waits as long as the API server is away: an hour, here.
+        startupProbe:
+          httpGet: {path: /live, port: http}
+          periodSeconds: 2
+          timeoutSeconds: 10
+          failureThreshold: 1800
         # Answers only while what is known of the cluster can be read. An authority that waits or an API server that is
         # lost is no reason to start anew, so it is not asked whether it is ready.
         livenessProbe:

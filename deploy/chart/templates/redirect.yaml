@@ -28,6 +28,15 @@ rules:
 - apiGroups: [""]
   resources: [nodes]
   verbs: [get, patch]
+# `redirect preflight`: the settings of Cilium and of Calico that break capture or hide the addresses of services.
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [cilium-config]
+  verbs: [get]
+- apiGroups: [crd.projectcalico.org]
+  resources: [felixconfigurations]
+  resourceNames: [default]
+  verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -181,6 +190,8 @@ spec:
         env:
         - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+        # Probes keep the node's address. `rewritten` is Istio's way, and is taken where the kernel can't tag.
+        - {name: KUBELET_PROBES, value: tagged}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}
