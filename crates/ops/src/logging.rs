@@ -10,6 +10,8 @@
 //! is written at once, and those of the next 5 ms together. A warning that repeats itself is held back and counted; access lines never are. A full disk stops nobody: lines wait
 //! for it, up to a bound (see `sink`).
 
+mod fields;
+mod later;
 mod line;
 mod repeats;
 mod sink;
@@ -27,6 +29,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
+pub use later::later;
 use line::LineLayer;
 use repeats::Repeats;
 use sink::Sink;
@@ -105,6 +108,7 @@ enum Line {
         /// The same for all that say the same; none where each counts.
         repeats: Option<u64>,
     },
+    Later(later::Later),
     Flush(SyncSender<()>),
 }
 
@@ -136,6 +140,7 @@ pub fn init(config: &LogConfig) -> Result<Logs, LogError> {
         .with(layer)
         .try_init()
         .map_err(|_| LogError::AlreadySetUp)?;
+    later::set_writer(lines.clone());
     Ok(Logs {
         filter: handle,
         current: Arc::new(Mutex::new(text.to_owned())),
@@ -258,6 +263,7 @@ fn write_lines<W: io::Write>(queue: &Receiver<Line>, mut repeats: Repeats, sink:
                     text,
                     repeats: Some(key),
                 }) => batch.extend(repeats.pass(key, text, now)),
+                Ok(Line::Later(later)) => later.tell(&mut batch),
                 // What comes after one who waits for the lines so far is for the next turn.
                 Ok(Line::Flush(done)) => flushed = Some(done),
                 Err(_) => break,
@@ -386,6 +392,50 @@ mod tests {
             assert_eq!(of("cannot accept"), 5 + 1 + 1);
             let last = got.iter().find(|line| line.contains("repeated"));
             assert!(last.is_some_and(|line| line.contains("45")), "{got:?}");
+        }
+    }
+
+    #[test]
+    fn what_is_told_later_keeps_its_place_and_its_time() {
+        let mut batch = "before\n".to_owned();
+        let queued = lines(Format::Plain, || {
+            let later = later::Later {
+                at: time::OffsetDateTime::UNIX_EPOCH,
+                events: Box::new(|| tracing::info!(target: "access", n = 1, "late")),
+            };
+            later.tell(&mut batch);
+            tracing::info!("as usual");
+        });
+        assert_eq!(
+            batch,
+            "before\n1970-01-01T00:00:00.000000Z\tinfo\taccess\tlate\tn=1\n"
+        );
+        assert!(
+            matches!(&queued[..], [one] if one.ends_with("as usual")),
+            "{queued:?}"
+        );
+    }
+
+    #[test]
+    fn no_value_passes_for_another_field_or_line() {
+        for value in [
+            "",
+            "a\"b",
+            "a\\",
+            "a\nb",
+            "\u{1b}[2J",
+            "ä b",
+            "x=1",
+            "\u{2028}",
+        ] {
+            let tell = || tracing::info!(text = value, shown = %value, "m");
+            let object: Value = serde_json::from_str(&lines(Format::Json, tell)[0]).unwrap();
+            assert_eq!([&object["text"], &object["shown"]], [value; 2]);
+            let (plain, quoted) = (lines(Format::Plain, tell), Value::from(value));
+            assert!(
+                plain[0].ends_with(&format!("\ttext={quoted} shown={quoted}")),
+                "{plain:?}"
+            );
         }
     }
 

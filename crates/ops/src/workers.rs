@@ -122,6 +122,11 @@ impl Workers {
         self.workers.len()
     }
 
+    /// Each of them.
+    pub fn all(&self) -> impl Iterator<Item = WorkerId> + use<> {
+        (0..self.count()).map(WorkerId)
+    }
+
     /// The worker that accepts a new pod's connections.
     pub fn assign_home(&self) -> WorkerId {
         WorkerId(self.next_home.fetch_add(1, Ordering::Relaxed) % self.workers.len())

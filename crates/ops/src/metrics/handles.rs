@@ -6,10 +6,10 @@
 //! asked for since it was called last, and the registry's own expiry does the rest.
 
 use std::borrow::Borrow;
-use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use parking_lot::Mutex;
 
 use crate::workers::WorkerId;
