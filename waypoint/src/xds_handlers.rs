@@ -95,6 +95,10 @@ impl Handler for Addresses {
         ADDRESS_TYPE_URL
     }
 
+    fn takes_parts(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let mut rejections = Vec::new();
         for some in resources.chunks(AT_ONCE) {

@@ -40,6 +40,10 @@ impl Handler for Addresses {
         self.demand.clone()
     }
 
+    fn takes_parts(&self) -> bool {
+        self.demand.is_none()
+    }
+
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         debug!(
             updated = resources.len(),
@@ -47,7 +51,6 @@ impl Handler for Addresses {
             "addresses received"
         );
         let mut rejections = Vec::new();
-        let large = resources.len() > AT_ONCE;
         let mut resources = resources.into_iter().peekable();
         while resources.peek().is_some() {
             let some: Vec<Resource> = resources.by_ref().take(AT_ONCE).collect();
@@ -55,10 +58,6 @@ impl Handler for Addresses {
         }
         if !removed.is_empty() {
             self.take_in(&[], removed);
-        }
-        drop(resources);
-        if large {
-            capture::memory::give_back();
         }
         rejected(rejections)
     }

@@ -132,7 +132,7 @@ fn gateway(field: &str, gateway: wire::GatewayAddress) -> Result<GatewayAddress,
     })
 }
 
-fn ports(field: &str, ports: Vec<wire::Port>) -> Result<crate::address::Ports, Fault> {
+fn ports(field: impl fmt::Display, ports: Vec<wire::Port>) -> Result<crate::address::Ports, Fault> {
     ports
         .into_iter()
         .enumerate()

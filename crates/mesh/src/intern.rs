@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! One copy of what many workloads have in common: namespaces, nodes, versions, the services that they back.
 
-use std::collections::HashSet;
 use std::hash::Hash;
 use std::sync::Arc;
 
+use foldhash::HashSet;
 use spiffe::SpiffeId;
 
-use crate::address::{GatewayAddress, GatewayDestination};
+use crate::address::GatewayAddress;
 use crate::workload::{Locality, Membership, Workload};
 
 /// Never sweep below this size: it costs more than it frees.
@@ -19,6 +19,7 @@ pub(crate) struct Interner {
     texts: Pool<str>,
     services: Pool<[Membership]>,
     localities: Pool<Locality>,
+    gateways: Pool<GatewayAddress>,
 }
 
 /// Values in use. What nobody else holds is dropped each time the set has doubled, so that it stays in proportion to
@@ -32,7 +33,7 @@ struct Pool<T: ?Sized> {
 impl<T: ?Sized> Default for Pool<T> {
     fn default() -> Self {
         Self {
-            known: HashSet::new(),
+            known: HashSet::default(),
             sweep_at: SMALLEST_SWEEP,
         }
     }
@@ -101,7 +102,7 @@ impl Interner {
             self.share(text);
         }
         for gateway in [waypoint, network_gateway].into_iter().flatten() {
-            self.share_gateway(gateway);
+            self.gateways.share(gateway);
         }
         self.share_services(services);
         self.localities.share(locality);
@@ -123,16 +124,6 @@ impl Interner {
             *services = own.into();
         }
         self.services.share(services);
-    }
-
-    fn share_gateway(&mut self, gateway: &mut GatewayAddress) {
-        match &mut gateway.destination {
-            GatewayDestination::Hostname(host) => {
-                self.share(&mut host.namespace);
-                self.share(&mut host.hostname);
-            }
-            GatewayDestination::Address(address) => self.share(&mut address.network),
-        }
     }
 }
 

@@ -31,7 +31,7 @@ pub struct Service {
     /// Identities that its endpoints may have besides their own.
     pub subject_alt_names: Vec<SpiffeId>,
     /// The waypoint of traffic addressed to it.
-    pub waypoint: Option<GatewayAddress>,
+    pub waypoint: Option<Arc<GatewayAddress>>,
     /// Waypoints to draw from by weight; they come before `waypoint`.
     pub weighted_waypoints: Vec<WeightedWaypoint>,
     /// How an endpoint is chosen.
@@ -86,7 +86,7 @@ impl Service {
         let weights = || self.weighted_waypoints.iter().map(|w| u64::from(w.weight));
         let total: u64 = weights().sum();
         if total == 0 {
-            return self.waypoint.as_ref();
+            return self.waypoint.as_deref();
         }
         let mut drawn = rng.random_range(0..total);
         let past = weights().position(|weight| match drawn.checked_sub(weight) {
@@ -102,7 +102,10 @@ impl Service {
     /// All waypoints that connections addressed to it may come through.
     pub fn waypoints(&self) -> impl Iterator<Item = &GatewayAddress> {
         let weighted = self.weighted_waypoints.iter().filter(|w| w.weight > 0);
-        self.waypoint.iter().chain(weighted.map(|w| &w.destination))
+        self.waypoint
+            .as_deref()
+            .into_iter()
+            .chain(weighted.map(|w| &w.destination))
     }
 }
 

@@ -8,10 +8,11 @@ mod services;
 mod sorted;
 mod workloads;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use spiffe::SpiffeId;
 
 use crate::address::{GatewayDestination, NamespacedHostname};

@@ -39,9 +39,9 @@ pub struct Workload {
     /// What its certificate says.
     pub identity: SpiffeId,
     /// The waypoint of traffic addressed to it.
-    pub waypoint: Option<GatewayAddress>,
+    pub waypoint: Option<Arc<GatewayAddress>>,
     /// The gateway that leads to it from other networks.
-    pub network_gateway: Option<GatewayAddress>,
+    pub network_gateway: Option<Arc<GatewayAddress>>,
     /// The node it runs on.
     pub node: Arc<str>,
     /// The service name that telemetry groups it by.

@@ -11,23 +11,21 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use proto::ads::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse, Node};
 use rand::RngExt;
 use tokio::sync::{mpsc, watch};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::{Body as HttpBody, Bytes, StdError};
 use tonic::{Code, Status};
 
+use crate::call::Call;
 use crate::demand::{Batch, Demand};
+use crate::reading::{Read, Reading};
 use crate::subscription::{
     Delivery, Rejection, Resource, Subscription, change_keys, refuse_unknown_type,
 };
 
-/// The largest response that is decoded: the first one holds the whole mesh.
-const MAX_MESSAGE: usize = 200 << 20;
 /// Replies that may wait for a control plane that does not read.
 const REPLIES_IN_FLIGHT: usize = 16;
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
@@ -44,6 +42,12 @@ pub trait Handler: Send {
     /// What is asked for by key; all resources are wanted where this is none.
     fn demand(&self) -> Option<Demand> {
         None
+    }
+
+    /// Whether a large response may be applied part by part while it comes, removals last. Not for a type whose resources
+    /// mean something else while some are missing, nor for one that is asked for by key.
+    fn takes_parts(&self) -> bool {
+        false
     }
 
     /// Whether nothing is to begin before the first answer; a control plane of another make may know nothing of a type.
@@ -200,13 +204,16 @@ impl<C, O: Observer> Client<C, O> {
                 .try_send(request)
                 .expect("the queue holds a request per subscription");
         }
-        let mut client =
-            AggregatedDiscoveryServiceClient::new(service).max_decoding_message_size(MAX_MESSAGE);
-        let opened = client
-            .delta_aggregated_resources(ReceiverStream::new(outgoing))
-            .await;
-        let mut responses = match opened {
-            Ok(response) => response.into_inner(),
+        let handlers = self
+            .subscribers
+            .iter()
+            .map(|subscriber| &subscriber.handler);
+        let in_parts = handlers
+            .filter(|handler| handler.takes_parts())
+            .map(|handler| handler.type_url());
+        let reading = Reading::new(in_parts.collect());
+        let mut responses = match Call::open(service, outgoing, reading).await {
+            Ok(call) => call,
             Err(status) => {
                 return StreamEnd {
                     why: Termination::ConnectionError,
@@ -222,16 +229,21 @@ impl<C, O: Observer> Client<C, O> {
             Some((subscriber.subscription.type_url(), demand))
         });
         let demands: Vec<_> = by_key.collect();
+        let mut parts = Parts::default();
         loop {
             let response = tokio::select! {
-                response = responses.message() => response,
+                response = responses.next() => response,
                 request = next_demand(&demands) => {
                     let _ = requests.send(request).await;
                     continue;
                 }
             };
             let response = match response {
-                Ok(Some(response)) => response,
+                Ok(Some(Read::Rest(response))) => response,
+                Ok(Some(Read::Part(part))) => {
+                    self.apply_part(part, &mut parts);
+                    continue;
+                }
                 Ok(None) => {
                     return StreamEnd {
                         why: Termination::Complete,
@@ -248,20 +260,31 @@ impl<C, O: Observer> Client<C, O> {
                 }
             };
             progress = Progress::Responses;
-            let reply = self.respond(response);
+            let reply = self.respond(response, std::mem::take(&mut parts));
             // Nobody reads replies any more: the end of the responses will say why.
             let _ = requests.send(reply).await;
         }
     }
 
-    /// Has a response applied, and words the reply.
-    fn respond(&mut self, response: DeltaDiscoveryResponse) -> DeltaDiscoveryRequest {
-        let bytes = response
-            .resources
-            .iter()
-            .filter_map(|resource| resource.resource.as_ref())
-            .map(|body| body.value.len())
-            .sum();
+    fn apply_part(&mut self, part: DeltaDiscoveryResponse, parts: &mut Parts) {
+        parts.bytes += bytes(&part);
+        let mut subscribers = self.subscribers.iter_mut();
+        if let Some(subscriber) =
+            subscribers.find(|one| one.subscription.type_url() == part.type_url)
+        {
+            let delivery = subscriber.subscription.receive(part);
+            let rejections = subscriber
+                .handler
+                .apply(delivery.resources, delivery.removed);
+            parts
+                .refused
+                .extend(subscriber.subscription.note(delivery.pending, rejections));
+        }
+    }
+
+    /// Has a response applied, and words the reply to it and to the parts that went ahead.
+    fn respond(&mut self, response: DeltaDiscoveryResponse, parts: Parts) -> DeltaDiscoveryRequest {
+        let bytes = parts.bytes + bytes(&response);
         let subscriber = self
             .subscribers
             .iter_mut()
@@ -292,7 +315,8 @@ impl<C, O: Observer> Client<C, O> {
             bytes,
             "xDS response"
         );
-        let rejections = handler.apply(resources, removed);
+        let mut rejections = parts.refused;
+        rejections.extend(handler.apply(resources, removed));
         let refused = pending.refused() + rejections.len();
         if refused > 0 {
             self.observer.refused(subscription.type_url(), refused);
@@ -309,6 +333,22 @@ impl<C, O: Observer> Client<C, O> {
             .send_if_modified(|synced| complete && !std::mem::replace(synced, true));
         reply
     }
+}
+
+/// What came of the parts of a response so far.
+#[derive(Default)]
+struct Parts {
+    bytes: usize,
+    refused: Vec<Rejection>,
+}
+
+/// Of all its resources' bodies.
+fn bytes(response: &DeltaDiscoveryResponse) -> usize {
+    let bodies = response
+        .resources
+        .iter()
+        .filter_map(|resource| resource.resource.as_ref());
+    bodies.map(|body| body.value.len()).sum()
 }
 
 /// The next request for keys, of whichever type; never where none is asked for by key.

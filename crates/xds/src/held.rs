@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What is held of a type, name by name: there are as many as the mesh has pods, so each takes little.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+
+use foldhash::HashMap;
 
 /// Versions by name. The names are those that the handler was given, in the same memory.
 #[derive(Debug, Default)]

@@ -28,5 +28,12 @@ pub use counted::Counted;
 mod demand;
 pub use demand::{Demand, MAX_KEYS, TooManyKeys};
 
+mod call;
+mod reading;
+
 mod client;
 pub use client::{BoxFuture, Client, Handler, Observer, Termination};
+
+#[cfg(fuzzing)]
+#[doc(hidden)]
+pub mod fuzzing;

@@ -176,15 +176,8 @@ impl Subscription {
         }
     }
 
-    /// Records what the handler made of a delivery, and words the reply.
-    ///
-    /// A refused resource keeps the version that was accepted before, if any: the
-    /// control plane will send it again to a new stream.
-    pub fn conclude(
-        &mut self,
-        pending: Pending,
-        rejections: Vec<Rejection>,
-    ) -> DeltaDiscoveryRequest {
+    /// Records what the handler made of a delivery; returns all that was refused of it.
+    pub(crate) fn note(&mut self, pending: Pending, rejections: Vec<Rejection>) -> Vec<Rejection> {
         let mut refused = pending.refused;
         refused.extend(rejections);
         let names: BTreeSet<&str> = refused
@@ -199,11 +192,25 @@ impl Subscription {
         for name in &pending.removed {
             self.held.remove(name);
         }
+        refused
+    }
+
+    /// Records what the handler made of a delivery, and words the reply.
+    ///
+    /// A refused resource keeps the version that was accepted before, if any: the
+    /// control plane will send it again to a new stream.
+    pub fn conclude(
+        &mut self,
+        pending: Pending,
+        rejections: Vec<Rejection>,
+    ) -> DeltaDiscoveryRequest {
+        let nonce = pending.nonce.clone();
+        let refused = self.note(pending, rejections);
         let error_detail = (!refused.is_empty()).then(|| nack(&refused));
         self.acknowledged |= error_detail.is_none();
         DeltaDiscoveryRequest {
             type_url: self.type_url.into(),
-            response_nonce: pending.nonce,
+            response_nonce: nonce,
             error_detail,
             ..DeltaDiscoveryRequest::default()
         }

@@ -102,6 +102,10 @@ impl Handler for Recorder {
         self.demand.clone()
     }
 
+    fn takes_parts(&self) -> bool {
+        self.type_url == PODS && self.demand.is_none()
+    }
+
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let mut log = self.log.lock().unwrap();
         let mut rejections = Vec::new();
@@ -485,4 +489,22 @@ async fn failed_connects_back_off_and_are_counted() {
             .iter()
             .all(|why| *why == Termination::ConnectionError)
     );
+}
+
+#[tokio::test]
+async fn a_response_that_is_applied_in_parts_is_answered_and_held_as_one() {
+    let mut harness = Harness::start().await;
+    let (mut stream, ..) = harness.accept().await;
+    let names: Vec<_> = (0..3000).map(|number| format!("p{number}")).collect();
+    let mut updates: Vec<_> = names.iter().map(|name| (&**name, "1", "yes")).collect();
+    updates[5].2 = "bad";
+    stream.send(response(PODS, "n1", &updates, &["p6"])).await;
+    let reply = stream.request().await;
+    assert_eq!(reply.response_nonce, "n1");
+    assert_eq!(reply.error_detail.unwrap().message, "p5: body is bad");
+    assert_eq!(harness.log()[2999..], ["+p2999@1", "-p6"]);
+    assert_eq!(*harness.counts.0.lock().unwrap(), (vec![], 1, 9000));
+    drop(stream);
+    let (_stream, pods, _) = harness.accept().await;
+    assert_eq!(versions(&pods).len(), 2998);
 }

@@ -152,10 +152,13 @@ impl World {
         service.name = name.into();
         service.vips = vec![vip(address)];
         service.ports = [(80, 0)].into_iter().collect();
-        service.waypoint = Some(GatewayAddress {
-            destination: GatewayDestination::Address(vip(WAYPOINT_VIP)),
-            hbone_mtls_port: 15008,
-        });
+        service.waypoint = Some(
+            GatewayAddress {
+                destination: GatewayDestination::Address(vip(WAYPOINT_VIP)),
+                hbone_mtls_port: 15008,
+            }
+            .into(),
+        );
         self.state.update_mesh(|mesh| mesh.upsert_service(service));
         for (number, application) in applications.iter().enumerate() {
             let identity = id("spiffe://cluster.local/ns/shop/sa/app");
@@ -176,10 +179,13 @@ impl World {
         let identity = id("spiffe://cluster.local/ns/shop/sa/app");
         let mut pod = Workload::new(format!("c//Pod/shop/{name}"), "shop", identity);
         pod.addresses = vec![application.ip()];
-        pod.waypoint = Some(GatewayAddress {
-            destination: GatewayDestination::Address(vip(WAYPOINT_VIP)),
-            hbone_mtls_port: 15008,
-        });
+        pod.waypoint = Some(
+            GatewayAddress {
+                destination: GatewayDestination::Address(vip(WAYPOINT_VIP)),
+                hbone_mtls_port: 15008,
+            }
+            .into(),
+        );
         self.state.update_mesh(|mesh| mesh.upsert_workload(pod));
         application
     }

@@ -77,13 +77,16 @@ async fn a_request_reaches_an_endpoint_behind_the_gateway_of_its_network() {
     let mut far = Workload::new("d//Pod/shop/app", "shop", id(APP));
     far.network = "far".into();
     far.protocol = mesh::workload::TunnelProtocol::Hbone;
-    far.network_gateway = Some(GatewayAddress {
-        destination: GatewayDestination::Address(NetworkAddress {
-            network: "".into(),
-            address: outer.ip(),
-        }),
-        hbone_mtls_port: outer.port(),
-    });
+    far.network_gateway = Some(
+        GatewayAddress {
+            destination: GatewayDestination::Address(NetworkAddress {
+                network: "".into(),
+                address: outer.ip(),
+            }),
+            hbone_mtls_port: outer.port(),
+        }
+        .into(),
+    );
     far.services = [member(&host("app"), 80, 8080)].into();
     world
         .state

@@ -82,9 +82,12 @@ fn store(policies: &[Policy], with_waypoint: bool) -> Store {
     server.authorization_policies = policies.iter().map(|policy| policy.key()).collect();
     store.upsert_workload(server);
     let mut cart = service(HOST, "10.96.0.2", &[(80, 8080)]);
-    cart.waypoint = with_waypoint.then(|| GatewayAddress {
-        destination: GatewayDestination::Hostname(NamespacedHostname::new("shop", WAYPOINT)),
-        hbone_mtls_port: 15008,
+    cart.waypoint = with_waypoint.then(|| {
+        GatewayAddress {
+            destination: GatewayDestination::Hostname(NamespacedHostname::new("shop", WAYPOINT)),
+            hbone_mtls_port: 15008,
+        }
+        .into()
     });
     store.upsert_service(cart);
     for policy in policies {

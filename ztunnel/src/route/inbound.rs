@@ -76,7 +76,7 @@ pub fn accept_destination(
     let leads_here = |waypoint: &GatewayAddress| leads_here(store, waypoint, local, reached);
     let behind_us = match store.find(network, ip, None) {
         Some(Found::Service(service)) => service.waypoints().any(leads_here),
-        Some(Found::Workload(workload)) => workload.waypoint.iter().any(leads_here),
+        Some(Found::Workload(workload)) => workload.waypoint.as_deref().is_some_and(leads_here),
         None => false,
     };
     if behind_us {
@@ -105,7 +105,7 @@ pub fn vouches(
         None => false,
     };
     waypoint.identity == *peer
-        && (local.waypoint.iter().any(is_it)
+        && (local.waypoint.as_deref().is_some_and(is_it)
             || candidate_services(store, local)
                 .iter()
                 .any(|service| service.waypoints().any(is_it)))

@@ -71,23 +71,29 @@ fn service(host: &str, vip: &str, ports: &[(u16, u16)]) -> Service {
     service
 }
 
-fn at_address(address: &str) -> Option<GatewayAddress> {
+fn at_address(address: &str) -> Option<Arc<GatewayAddress>> {
     let destination = GatewayDestination::Address(NetworkAddress {
         network: "".into(),
         address: ip(address),
     });
-    Some(GatewayAddress {
-        destination,
-        hbone_mtls_port: 15008,
-    })
+    Some(
+        GatewayAddress {
+            destination,
+            hbone_mtls_port: 15008,
+        }
+        .into(),
+    )
 }
 
-fn at_host(host: &str) -> Option<GatewayAddress> {
+fn at_host(host: &str) -> Option<Arc<GatewayAddress>> {
     let destination = GatewayDestination::Hostname(NamespacedHostname::new("shop", host));
-    Some(GatewayAddress {
-        destination,
-        hbone_mtls_port: 15008,
-    })
+    Some(
+        GatewayAddress {
+            destination,
+            hbone_mtls_port: 15008,
+        }
+        .into(),
+    )
 }
 
 /// A mesh with the client at 10.0.0.1 (and fd00::1).
@@ -481,11 +487,11 @@ fn an_application_tunnel_takes_the_waypoint_port_that_the_service_lacks() {
 }
 
 /// The cart with its own waypoint, and others with shares.
-fn sharing(weighted: &[(Option<GatewayAddress>, u32)]) -> Service {
+fn sharing(weighted: &[(Option<Arc<GatewayAddress>>, u32)]) -> Service {
     let weighted = weighted.iter().cloned().map(|(destination, weight)| {
         let destination = destination.unwrap();
         mesh::service::WeightedWaypoint {
-            destination,
+            destination: Arc::unwrap_or_clone(destination),
             weight,
         }
     });

@@ -433,7 +433,7 @@ fn an_endpoint_without_address_counts_only_behind_another_networks_gateway() {
     let behind = |network: &str| Workload {
         addresses: vec![],
         network: network.into(),
-        network_gateway: Some(gateway.clone()),
+        network_gateway: Some(gateway.clone().into()),
         ..workload("a", "10.0.0.1")
     };
     assert!(is_reachable(&behind("m"), &source));

@@ -34,7 +34,11 @@ fn convert(wire: wire::Service) -> Result<Service, Fault> {
             .iter()
             .filter_map(|name| name.parse().ok())
             .collect(),
-        waypoint: wire.waypoint.map(|w| gateway("waypoint", w)).transpose()?,
+        waypoint: wire
+            .waypoint
+            .map(|w| gateway("waypoint", w))
+            .transpose()?
+            .map(Into::into),
         weighted_waypoints: wire
             .weighted_waypoints
             .into_iter()

@@ -19,11 +19,11 @@ use crate::workload::{
 /// # Errors
 /// Names the field that is not what it must be.
 pub fn workload(wire: wire::Workload) -> Result<Workload, ConvertError> {
-    let object = format!("Workload {}", wire.uid);
-    convert(wire).map_err(|fault| fault.of(object))
+    let uid = Arc::from(&*wire.uid);
+    convert(wire, &uid).map_err(|fault| fault.of(format!("Workload {uid}")))
 }
 
-fn convert(wire: wire::Workload) -> Result<Workload, Fault> {
+fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, Fault> {
     required("uid", &wire.uid)?;
     let identity = identity(&wire)?;
     let locality = wire.locality.unwrap_or_default();
@@ -36,10 +36,13 @@ fn convert(wire: wire::Workload) -> Result<Workload, Fault> {
             .enumerate()
             .map(|(i, bytes)| ip(format_args!("addresses[{i}]"), bytes))
             .collect::<Result<_, _>>()?,
-        waypoint: wire.waypoint.map(|w| gateway("waypoint", w)).transpose()?,
+        waypoint: wire
+            .waypoint
+            .map(|w| gateway("waypoint", w).map(Arc::new))
+            .transpose()?,
         network_gateway: wire
             .network_gateway
-            .map(|g| gateway("network_gateway", g))
+            .map(|g| gateway("network_gateway", g).map(Arc::new))
             .transpose()?,
         workload_type: workload_type(wire.workload_type),
         application_tunnel: wire
@@ -65,7 +68,7 @@ fn convert(wire: wire::Workload) -> Result<Workload, Fault> {
             zone: locality.zone.into(),
             subzone: locality.subzone.into(),
         }),
-        uid: wire.uid.into(),
+        uid: Arc::clone(uid),
         pod_uid: PodUid::unless_empty(&wire.pod_uid),
         name: wire.name.into(),
         namespace: wire.namespace.into(),
@@ -134,13 +137,16 @@ fn application_tunnel(tunnel: wire::ApplicationTunnel) -> Result<ApplicationTunn
 }
 
 fn membership(name: &str, list: wire::PortList) -> Result<Membership, Fault> {
-    let field = format!("services[{name:?}]");
-    let service: NamespacedHostname = name
-        .parse()
-        .map_err(|_| Fault::new(&*field, "is not of the form <namespace>/<hostname>"))?;
+    let field = format_args!("services[{name:?}]");
+    let service: NamespacedHostname = name.parse().map_err(|_| {
+        Fault::new(
+            field.to_string(),
+            "is not of the form <namespace>/<hostname>",
+        )
+    })?;
     Ok(Membership {
         service,
-        ports: ports(&format!("{field}.ports"), list.ports)?,
+        ports: ports(format_args!("{field}.ports"), list.ports)?,
     })
 }
 

@@ -49,9 +49,9 @@ pub(super) struct WorkloadEntry {
     #[serde(default)]
     pub(super) network: String,
     #[serde(default)]
-    pub(super) waypoint: Option<GatewayAddress>,
+    pub(super) waypoint: Option<Arc<GatewayAddress>>,
     #[serde(default)]
-    pub(super) network_gateway: Option<GatewayAddress>,
+    pub(super) network_gateway: Option<Arc<GatewayAddress>>,
     #[serde(default)]
     pub(super) workload_name: String,
     #[serde(default)]
@@ -95,7 +95,7 @@ pub(super) struct ServiceEntry {
     #[serde(default)]
     pub(super) subject_alt_names: Vec<SpiffeId>,
     #[serde(default)]
-    pub(super) waypoint: Option<GatewayAddress>,
+    pub(super) waypoint: Option<Arc<GatewayAddress>>,
     #[serde(default)]
     pub(super) weighted_waypoints: Vec<WeightedWaypoint>,
     #[serde(default)]

@@ -6,10 +6,10 @@
 //! picked, so that a change of the policy needs no workload to be sent again.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use ipnet::IpNet;
 
 use super::sorted;

@@ -2,9 +2,10 @@
 //! Short lists of workloads ordered by uid: compact, and the same whatever the order of arrival.
 
 use std::borrow::Borrow;
-use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;
+
+use foldhash::HashMap;
 
 use crate::workload::Workload;
 

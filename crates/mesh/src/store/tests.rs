@@ -575,7 +575,7 @@ fn equal_texts_and_identities_are_held_once() {
     for (uid, address) in [("a", "10.0.0.1"), ("b", "10.0.0.2")] {
         let waypoint = Some(gateway());
         store.upsert_workload(Workload {
-            waypoint,
+            waypoint: waypoint.map(Arc::new),
             ..backing(uid, address, &["shop/cart"])
         });
     }

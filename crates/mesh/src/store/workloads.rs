@@ -3,10 +3,11 @@
 
 use std::borrow::Borrow;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
 use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
+
+use foldhash::{HashMap, HashSet};
 
 use super::sorted::{self, Few, Left};
 use crate::workload::{NetworkMode, TunnelProtocol, Workload};

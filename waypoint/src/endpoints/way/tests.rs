@@ -128,13 +128,16 @@ fn an_endpoint_of_this_network_is_reached_itself() {
 fn an_endpoint_of_another_network_is_asked_for_at_its_gateway() {
     let far = || {
         let mut far = workload("far", "there", &["10.0.0.1"]);
-        far.network_gateway = Some(GatewayAddress {
-            destination: GatewayDestination::Address(NetworkAddress {
-                network: "here".into(),
-                address: ip("192.0.2.1"),
-            }),
-            hbone_mtls_port: 15008,
-        });
+        far.network_gateway = Some(
+            GatewayAddress {
+                destination: GatewayDestination::Address(NetworkAddress {
+                    network: "here".into(),
+                    address: ip("192.0.2.1"),
+                }),
+                hbone_mtls_port: 15008,
+            }
+            .into(),
+        );
         far
     };
     check(
@@ -155,7 +158,7 @@ fn an_endpoint_of_another_network_is_asked_for_at_its_gateway() {
         "workload far cannot be reached from here: it is on another network and names no gateway to it",
     );
     let mut unknown = far();
-    let gateway = unknown.network_gateway.as_mut().unwrap();
+    let gateway = Arc::make_mut(unknown.network_gateway.as_mut().unwrap());
     gateway.destination = GatewayDestination::Address(NetworkAddress {
         network: "here".into(),
         address: ip("192.0.2.2"),

@@ -12,14 +12,17 @@ fn gateway() -> Workload {
     plain(elsewhere(pod("gw", &["10.9.0.1"])))
 }
 
-fn at_gateway(address: &str, port: u16) -> Option<GatewayAddress> {
-    Some(GatewayAddress {
-        destination: GatewayDestination::Address(NetworkAddress {
-            network: "elsewhere".into(),
-            address: ip(address),
-        }),
-        hbone_mtls_port: port,
-    })
+fn at_gateway(address: &str, port: u16) -> Option<Arc<GatewayAddress>> {
+    Some(
+        GatewayAddress {
+            destination: GatewayDestination::Address(NetworkAddress {
+                network: "elsewhere".into(),
+                address: ip(address),
+            }),
+            hbone_mtls_port: port,
+        }
+        .into(),
+    )
 }
 
 /// An endpoint of the cart that has no address which means anything here.
@@ -115,10 +118,13 @@ fn a_gateway_that_is_not_known_is_refused_though_its_address_could_be_dialled() 
 fn a_gateway_may_be_a_service_which_maps_the_port_and_adds_identities() {
     const EAST_WEST: &str = "ew.shop.svc.cluster.local";
     let behind = |destination, port| Workload {
-        network_gateway: Some(GatewayAddress {
-            destination,
-            hbone_mtls_port: port,
-        }),
+        network_gateway: Some(
+            GatewayAddress {
+                destination,
+                hbone_mtls_port: port,
+            }
+            .into(),
+        ),
         ..remote()
     };
     let by_host = GatewayDestination::Hostname(NamespacedHostname::new("shop", EAST_WEST));

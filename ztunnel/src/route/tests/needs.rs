@@ -210,7 +210,7 @@ fn a_waypoint_at_an_address_that_several_have_is_the_one_that_the_client_takes()
     let ports = [(80, 8080), (15008, 15008)];
     let mut near = range(service("wp.host", "10.0.0.2", &ports));
     near.weighted_waypoints = vec![WeightedWaypoint {
-        destination: at_address("10.96.0.2").unwrap(),
+        destination: Arc::unwrap_or_clone(at_address("10.96.0.2").unwrap()),
         weight: 1,
     }];
     let mut others = range(service("a.host", "10.0.0.2", &ports));
@@ -250,7 +250,7 @@ fn host() -> impl Strategy<Value = &'static str> {
     one_of(vec!["a.host", "b.host", "wp.host"])
 }
 
-fn reference() -> impl Strategy<Value = Option<GatewayAddress>> {
+fn reference() -> impl Strategy<Value = Option<Arc<GatewayAddress>>> {
     prop_oneof![
         3 => Just(None),
         1 => address().prop_map(at_address),
@@ -315,7 +315,7 @@ fn a_service() -> impl Strategy<Value = Service> {
                 let weighted = weighted.into_iter().filter_map(|(destination, weight)| {
                     let destination = destination?;
                     Some(WeightedWaypoint {
-                        destination,
+                        destination: Arc::unwrap_or_clone(destination),
                         weight,
                     })
                 });

@@ -223,7 +223,7 @@ proptest! {
         named in prop::collection::vec(one_of(&["shop/p", "a/q", "/r", "shop/none"]), 0..3),
     ) {
         let mut store = Store::new(None);
-        let mut last = HashMap::new();
+        let mut last = HashMap::default();
         for update in &updates {
             update.apply(&mut store);
             if let Update::Policy(policy) = update {
@@ -258,7 +258,7 @@ proptest! {
         steps in prop::collection::vec((an_update(), prop::bool::weighted(0.3)), 0..40),
     ) {
         let mut lived = Store::new(Some("n1"));
-        let mut last = HashMap::new();
+        let mut last = HashMap::default();
         for (update, removed) in steps {
             if removed {
                 update.remove(&mut lived);
