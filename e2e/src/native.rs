@@ -110,7 +110,7 @@ impl Handler for ToLoopback {
 struct Directly;
 
 impl Dial for Directly {
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<TcpStream>> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
         Box::pin(TcpStream::connect(to))
     }
 }

@@ -264,7 +264,7 @@ fn request(arrival: &Arrival, destination: &Destination, authority: Authority) -
 struct Directly;
 
 impl Dial for Directly {
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<TcpStream>> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
         Box::pin(dial(to))
     }
 }

@@ -44,6 +44,7 @@ use crate::record::Recorder;
 use crate::roots;
 use crate::succession::{Carried, Succession};
 use crate::telling::Connections;
+use crate::upkeep;
 use crate::xds_handlers::{Addresses, Authorizations, follow_identities};
 use crate::zds_client::{Signals, ZdsClient};
 use ops::workers::Workers;
@@ -54,7 +55,7 @@ const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
 /// Runs until a signal or the admin port ends it, or until another process has taken over and nothing is left to carry.
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let own = capture::Netns::current().context("cannot open the own network namespace")?;
-    check_privileges(&own, config.inpod.mark)?;
+    check_kernel(&own, &config)?;
     let metrics = Metrics::default();
     metrics
         .install()
@@ -127,6 +128,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         },
     });
     shared.workers.observe(&metrics);
+    upkeep::start(&shared.workers);
     let proxies = Arc::new(Proxies::new(shared, &metrics));
 
     let predecessors = Arc::<Predecessors>::default();
@@ -231,11 +233,21 @@ async fn drain(proxies: &Proxies, limit: Duration) {
 }
 
 /// What every later step needs; better to fail here, in words, than in each pod.
-fn check_privileges(own: &capture::Netns, mark: u32) -> anyhow::Result<()> {
+fn check_kernel(own: &capture::Netns, config: &Config) -> anyhow::Result<()> {
     own.enter(|| ())
         .context("cannot enter a network namespace: is CAP_SYS_ADMIN granted?")?;
-    capture::socket::tcp_socket(own, socket2::Domain::IPV4, Some(mark), None)
-        .context("cannot mark a socket: is CAP_NET_ADMIN granted?")?;
+    let socket =
+        capture::socket::tcp_socket(own, socket2::Domain::IPV4, Some(config.inpod.mark), None)
+            .context("cannot mark a socket: is CAP_NET_ADMIN granted?")?;
+    for (kind, tuning) in [
+        ("APPLICATION", &config.tcp.application),
+        ("TUNNEL", &config.tcp.tunnel),
+    ] {
+        tuning.apply(&socket).with_context(|| {
+            let name = tuning.congestion.as_deref().unwrap_or_default();
+            format!("{kind}_CONGESTION_CONTROL: the kernel refuses {name:?} (see net.ipv4.tcp_available_congestion_control)")
+        })?;
+    }
     Ok(())
 }
 

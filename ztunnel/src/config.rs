@@ -206,6 +206,10 @@ pub struct Tcp {
     pub keepalive: Option<Keepalive>,
     /// Unacknowledged data older than this ends a connection.
     pub user_timeout: Option<Duration>,
+    /// Of sockets whose other end is in the same pod.
+    pub application: capture::socket::Tuning,
+    /// Of the tunnels' own sockets.
+    pub tunnel: capture::socket::Tuning,
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -28,7 +28,7 @@ use crate::limits::{Standing, Telling};
 use crate::outbound::baggage;
 use crate::proxy::{PodProxy, canonical};
 use crate::record::{Reporter, Security};
-use crate::relaying::result_of;
+use crate::relaying::until_stopped;
 use ops::workers::WorkerId;
 
 /// The life of a tunnel.
@@ -169,11 +169,10 @@ impl hbone::Handler for Streams {
         let trace = trace.unwrap_or_else(rand::random);
         let span = debug_span!("inbound", id = format_args!("{trace:032x}"), peer = %incoming.peer);
         // Boxed: large, and over soon, while what follows lives for days.
-        let life = Box::pin(self.open(incoming)).then(|open| match open {
+        Box::pin(self.open(incoming).instrument(span)).then(|open| match open {
             Some(open) => Either::Left(open.relay()),
             None => Either::Right(ready(())),
-        });
-        life.instrument(span)
+        })
     }
 
     fn malformed(&self, peer: &SpiffeId, error: MalformedRequest) {
@@ -241,9 +240,9 @@ impl Open {
             tracked,
             _place,
         } = arrived;
-        let relay = stream.relay(application, record.meter(), tracked.stop());
-        relay.map(move |outcome| {
-            record.close(result_of(outcome.end));
+        let relay = stream.carry(application, record.meter());
+        until_stopped(relay, tracked).map(move |(result, tracked)| {
+            record.close(result);
             drop((tracked, _place, held));
         })
     }
@@ -265,7 +264,8 @@ mod tests {
         let outbound =
             size_of_future(|(a, b, c, d, e): Outbound| crate::outbound::serve(a, b, c, d, e));
         let inbound = size_of_future(|(a, b): (Arc<Streams>, Incoming)| a.connect(b));
-        assert!(outbound <= 512, "from a pod: {outbound} bytes");
-        assert!(inbound <= 512, "to a pod: {inbound} bytes");
+        // The runtime adds 104 bytes and rounds up to a multiple of 128; accepting adds 64 to the first.
+        assert!(outbound <= 216, "from a pod: {outbound} bytes");
+        assert!(inbound <= 152, "to a pod: {inbound} bytes");
     }
 }

@@ -8,6 +8,7 @@
 pub mod config;
 
 pub mod app;
+pub mod upkeep;
 
 pub mod handover;
 pub mod operators;
@@ -37,6 +38,7 @@ pub mod route;
 pub mod endpoints;
 pub mod hostnames;
 
+pub mod alike;
 pub mod connections;
 pub mod explain;
 pub mod limits;

@@ -9,6 +9,11 @@ use ops::variables::ConfigError;
 use ztunnel::app;
 use ztunnel::config::{Config, REFUSED, Sources, VARIABLES};
 
+/// Small pieces without a header each, and no lock between workers.
+#[cfg(not(feature = "jemalloc"))]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -19,7 +19,6 @@ use std::time::Instant;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, ready};
-use hbone::BoxFuture;
 use hbone::wire::{Baggage, WorkloadKind};
 use mesh::workload::WorkloadType;
 use mesh::{Endpoint, Seen, Service, Standings, Workload};
@@ -36,7 +35,7 @@ use crate::failure::Failure;
 use crate::hostnames::HostError;
 use crate::proxy::{PodProxy, reset};
 use crate::record::{End, Labels, Record, Reporter, Security};
-use crate::relaying::result_of;
+use crate::relaying::until_stopped;
 use crate::route::{self, Route, Unresolved};
 use ops::workers::WorkerId;
 
@@ -71,13 +70,15 @@ pub fn serve(
         let client = Client::captured(client);
         Caller::of(&pod, connection, trace).open(client).await
     };
+    let span = debug_span!("outbound", id = format_args!("{trace:032x}"));
+    // Once it is open, it hears of a cut as of any other stop.
+    let opening = relayed_for.until_cut(opening.instrument(span));
     // Boxed: large, and over soon, while what follows lives for days. Nor does an async block hold the two: it would have
     // room for both at a time.
-    let life = Box::pin(opening).then(move |open| match open {
+    Box::pin(opening).then(move |open| match open {
         Some(open) => Either::Left(open.relay(relayed_for)),
         None => Either::Right(ready(())),
-    });
-    life.instrument(debug_span!("outbound", id = format_args!("{trace:032x}")))
+    })
 }
 
 /// A connection whose two ends are known.
@@ -119,7 +120,7 @@ async fn identify(
 
 /// A connection that a pod opens.
 struct Caller<'a> {
-    pod: &'a PodProxy,
+    pod: &'a Arc<PodProxy>,
     worker: WorkerId,
     peer: SocketAddr,
     /// Where it wants to go.
@@ -130,7 +131,7 @@ struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
-    fn of(pod: &'a PodProxy, connection: Connection<'a>, trace: u128) -> Self {
+    fn of(pod: &'a Arc<PodProxy>, connection: Connection<'a>, trace: u128) -> Self {
         Self {
             pod,
             worker: connection.worker,
@@ -161,15 +162,14 @@ impl<'a> Caller<'a> {
 
     async fn open_by(&self, client: Client, hop: Hop) -> Option<Open> {
         let pod = self.pod;
-        let reached = client.reached();
-        if hop.is_loop(reached) {
+        if hop.is_loop(&client) {
             let failure = Failure::Loop(hop.to);
             pod.refuse_early(Reporter::Source, self.peer, hop.to, &failure);
             client.refuse(&failure).await;
             return None;
         }
         let tracked = pod.connections.track(self.worker, None, hop.view(self));
-        let attempts = Attempts::new(self, reached);
+        let attempts = Attempts::new(self, &client);
         let (record, connected) = attempts.connect(hop, &tracked).await;
         let Connected { upstream, using } = match connected {
             Ok(connected) => connected,
@@ -316,26 +316,21 @@ impl Open {
             tracked,
             using,
         } = self;
-        let (meter, stop) = (record.meter(), tracked.stop());
+        let meter = record.meter();
         let relay = match upstream {
             Upstream::Tunnel(stream) => {
-                let relay = stream.relay(client, meter, stop);
-                Either::Left(relay.map(|outcome| result_of(outcome.end)))
+                Either::Left(until_stopped(stream.carry(client, meter), tracked))
             }
             // Those that take no tunnel are boxed, so that they make no other one larger.
             Upstream::Plain(upstream) => {
-                let relay = hbone::relay_tcp(client, upstream, meter, stop);
-                let relay = relay.map(|outcome| result_of(outcome.end));
-                Either::Right(Box::pin(relay) as BoxFuture<'static, _>)
+                let relay = Box::pin(hbone::relay_tcp(client, upstream, meter));
+                Either::Right(until_stopped(relay, tracked).boxed())
             }
             Upstream::SameNode(local) => {
-                let (meter, stop) = (Arc::clone(meter), stop.clone());
-                Either::Right(
-                    Box::pin(async move { local.relay(client, &meter, &stop).await }) as _,
-                )
+                Either::Right(local.relay(client, Arc::clone(meter), tracked).boxed())
             }
         };
-        relay.map(move |result| {
+        relay.map(move |(result, tracked)| {
             drop(using);
             pod.habits.learn(original, record.meter());
             record.close(result);

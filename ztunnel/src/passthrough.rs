@@ -13,7 +13,7 @@ use crate::connections::{ConnectionView, InboundFacts};
 use crate::failure::Failure;
 use crate::proxy::{PodProxy, reset};
 use crate::record::{End, Labels, Opening, Reporter, Security};
-use crate::relaying::result_of;
+use crate::relaying::until_stopped;
 use crate::route;
 use ops::workers::WorkerId;
 
@@ -86,7 +86,7 @@ async fn connection(
     let view = ConnectionView {
         src: peer,
         original_dst: None,
-        actual_dst: destination.to_string().into(),
+        actual_dst: destination,
         protocol: "TCP",
         verdict: None,
     };
@@ -109,8 +109,9 @@ async fn connection(
         }
     };
     // The pod's own socket is the near one: what it sends is what the pod sends.
-    let outcome = hbone::relay_tcp(application, client, record.meter(), tracked.stop()).await;
+    let relay = Box::pin(hbone::relay_tcp(application, client, record.meter()));
+    let (result, _tracked) = until_stopped(relay, tracked).await;
     pod.habits.learn(destination, record.meter());
-    record.close(result_of(outcome.end));
+    record.close(result);
     Ok(())
 }

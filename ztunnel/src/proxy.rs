@@ -13,6 +13,7 @@ mod entrance;
 mod local_pods;
 mod permission;
 mod proxies;
+pub mod stock;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -48,7 +49,7 @@ use self::entrance::Entrance;
 pub use self::local_pods::LocalPods;
 pub use self::proxies::{PodState, Proxies, Remaining};
 use crate::config::{Baggage, DecisionLog, InPod, SameNode, Socks5, Tcp};
-use crate::connections::{Connections, InboundFacts};
+use crate::connections::{Connections, InboundFacts, Stopped};
 use crate::dns::{self, Resolver};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -60,7 +61,7 @@ use crate::mesh_state::MeshState;
 use crate::on_demand::OnDemand;
 use crate::pods::{Pod, PodInfo, PodUid};
 use crate::record::{End, Labels, Recorder, Reporter, Security};
-use crate::relaying::{POD_GONE, original_destination};
+use crate::relaying::original_destination;
 use crate::route::{self, OwnPorts};
 use crate::{inbound, outbound, passthrough, socks5};
 use ops::workers::{Expected, Place, WorkerId, Workers};
@@ -157,7 +158,7 @@ pub struct PodProxy {
     started: Instant,
     certificates: Arc<Patient>,
     pub shared: Arc<Shared>,
-    pub connections: Arc<Connections>,
+    pub connections: Connections,
     pub gates: Gates,
     /// Which address the application sees.
     pub source: SeenSource,
@@ -200,8 +201,7 @@ impl PodProxy {
                 None => entrance.listen(&pod.netns, &shared.settings.inpod),
             };
             let listener = listener.and_then(|listener| {
-                let accepted = entrance.accepted(&shared.settings.tcp);
-                capture::socket::set_accepted(&listener, accepted)?;
+                entrance.set_up(&listener, &shared.settings.tcp)?;
                 let _on_its_worker = shared.workers.enter(home);
                 TcpListener::from_std(listener)
             });
@@ -293,22 +293,17 @@ impl PodProxy {
             Err(error) => return debug!(%peer, %error, "connection ended before it was served"),
         };
         let place = self.shared.workers.place(self.home, expected);
-        let proxy = Arc::clone(self);
-        if place.worker == self.home {
-            self.tasks
-                .spawn(proxy.connection(taken, socket, peer, place, admitted));
-            return;
-        }
-        let socket = match socket.into_std() {
-            Ok(socket) => socket,
-            Err(error) => return debug!(%peer, %error, "connection can't be handed over"),
-        };
         let worker = place.worker;
-        let connection = async move {
-            match TcpStream::from_std(socket) {
-                Ok(socket) => proxy.connection(taken, socket, peer, place, admitted).await,
-                Err(error) => debug!(%peer, %error, "connection can't be handed over"),
-            }
+        let moved = match worker == self.home {
+            true => Ok(socket),
+            false => socket.into_std().and_then(|socket| {
+                let _on_its_worker = self.shared.workers.enter(worker);
+                TcpStream::from_std(socket)
+            }),
+        };
+        let connection = match moved {
+            Ok(socket) => Arc::clone(self).connection(taken, socket, peer, place, admitted),
+            Err(error) => return debug!(%peer, %error, "connection can't be handed over"),
         };
         self.shared
             .workers
@@ -346,24 +341,24 @@ impl PodProxy {
             half_open,
         } = admitted;
         let counted = self.shared.recorder.socket(taken.reporter());
-        let cut = self.cut.clone();
         let worker = place.worker;
+        let pod = Arc::clone(&self);
         let served = match taken {
-            Taken::Outbound(to) => Either::Left(outbound::serve(self, worker, socket, peer, to)),
-            // Boxed: few or large, they would make the others as large.
+            Taken::Outbound(to) => Either::Left(outbound::serve(pod, worker, socket, peer, to)),
             Taken::Plaintext(to) => {
-                Either::Right(Box::pin(passthrough::serve(self, worker, socket, peer, to))
-                    as BoxFuture<'static, _>)
+                Either::Right(self.boxed(passthrough::serve(pod, worker, socket, peer, to)))
             }
             Taken::Hbone => {
-                let served = inbound::serve(self, worker, socket, peer, half_open);
-                Either::Right(Box::pin(served) as _)
+                Either::Right(self.boxed(inbound::serve(pod, worker, socket, peer, half_open)))
             }
-            Taken::Socks5 => {
-                Either::Right(Box::pin(socks5::serve(self, worker, socket, peer)) as _)
-            }
+            Taken::Socks5 => Either::Right(self.boxed(socks5::serve(pod, worker, socket, peer))),
         };
-        UntilCut::new(cut, served).map(move |()| drop((counted, _connection, place)))
+        served.map(move |()| drop((counted, _connection, place)))
+    }
+
+    /// Of connections that are few or large: they would make the others as large.
+    fn boxed(&self, life: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+        Box::pin(self.until_cut(life))
     }
 
     /// Tunnels from this pod; each worker has its own, so that a tunnel never leaves it.
@@ -400,7 +395,7 @@ impl PodProxy {
     }
 
     /// Does the work unless the pod's connections are cut meanwhile.
-    pub fn until_cut<F: Future<Output = ()>>(&self, work: F) -> UntilCut<F> {
+    pub fn until_cut<F>(&self, work: F) -> UntilCut<F> {
         UntilCut::new(self.cut.clone(), work)
     }
 
@@ -507,7 +502,7 @@ impl PodProxy {
     /// are reset with a reason, tunnels say good-bye. What takes longer than a moment is cut.
     pub async fn let_go(&self) {
         self.stop_accepting();
-        self.connections.stop_all(&Arc::from(POD_GONE));
+        self.connections.stop_all(Stopped::PodGone);
         self.close_pools();
         if timeout(FAREWELL, self.tasks.wait()).await.is_err() {
             debug!(pod = %self.info, "cutting what did not end in time");
@@ -528,8 +523,13 @@ impl PodProxy {
         self.tasks.close();
     }
 
-    fn cut_open(&self) {
+    fn tell_of_cut(&self) {
+        self.connections.stop_all(Stopped::Cut);
         self.cut.cancel();
+    }
+
+    fn cut_open(&self) {
+        self.tell_of_cut();
         for pool in self.pools.iter().filter_map(OnceLock::get) {
             pool.abort();
         }

@@ -12,10 +12,12 @@ mod labels;
 mod lines;
 mod refusals;
 
-use std::net::SocketAddr;
+use std::hash::{Hash, Hasher};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
+use hbone::wire::Authority;
 use hbone::{Count, Meter};
 use metrics::{Counter, Gauge};
 use ops::export::Exporter;
@@ -24,6 +26,7 @@ use proto::opentelemetry::proto::logs::v1::LogRecord;
 
 pub use self::labels::{End, Labels, Reporter, Security, ServiceName};
 pub use self::refusals::{RefusalEntry, Refusals};
+use crate::alike::Alike;
 use crate::failure::{Failure, Flag};
 use crate::otlp;
 use crate::telling::{Collector, Telling};
@@ -64,18 +67,8 @@ struct Counters {
     labels: Arc<Labels>,
     opened: Counter,
     closed: Counter,
-    received: Arc<dyn Count>,
-    sent: Arc<dyn Count>,
-}
-
-impl Counters {
-    fn meter(&self, reporter: Reporter) -> Arc<Meter> {
-        let (from_client, to_client) = (Arc::clone(&self.received), Arc::clone(&self.sent));
-        Arc::new(match reporter {
-            Reporter::Source => Meter::with_counters(from_client, to_client),
-            Reporter::Destination => Meter::with_counters(to_client, from_client),
-        })
-    }
+    /// The pattern of each connection's own.
+    meter: Meter,
 }
 
 pub struct Recorder {
@@ -94,7 +87,7 @@ pub struct Opening {
     /// The next hop on outbound; the address that the client reached on inbound.
     pub destination: SocketAddr,
     /// The CONNECT authority, where there is one.
-    pub authority: Option<Arc<str>>,
+    pub authority: Option<Authority>,
 }
 
 /// A byte counter as the relay feeds it.
@@ -108,17 +101,60 @@ impl Count for Total {
 
 /// An open connection's record. Dropping it without a result closes it as drained.
 pub struct Record {
-    recorder: Arc<Recorder>,
-    source: SocketAddr,
-    destination: SocketAddr,
-    authority: Option<Arc<str>>,
-    labels: Arc<Labels>,
-    counters: Arc<Counters>,
+    course: Arc<Course>,
+    source_port: u16,
     meter: Arc<Meter>,
     /// Endpoints tried.
     attempts: u32,
     opened_at: Instant,
     closed: Closed,
+}
+
+/// What the records of all connections between two ends have in common.
+struct Course {
+    recorder: Arc<Recorder>,
+    counters: Arc<Counters>,
+    source: IpAddr,
+    destination: SocketAddr,
+    authority: Option<Authority>,
+}
+
+thread_local! {
+    static COURSES: Alike<Course> = Alike::default();
+}
+
+impl Course {
+    fn key(&self) -> (*const Counters, IpAddr, SocketAddr, Option<&Authority>) {
+        (
+            Arc::as_ptr(&self.counters),
+            self.source,
+            self.destination,
+            self.authority.as_ref(),
+        )
+    }
+
+    fn ends(&self, source_port: u16) -> lines::Ends<'_> {
+        lines::Ends {
+            labels: &self.counters.labels,
+            source: SocketAddr::new(self.source, source_port),
+            destination: self.destination,
+            authority: self.authority.as_ref(),
+        }
+    }
+}
+
+impl PartialEq for Course {
+    fn eq(&self, other: &Self) -> bool {
+        self.key() == other.key()
+    }
+}
+
+impl Eq for Course {}
+
+impl Hash for Course {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.key().hash(state);
+    }
 }
 
 #[derive(PartialEq, Eq)]
@@ -178,17 +214,14 @@ impl Recorder {
     }
 
     pub fn open(self: &Arc<Self>, worker: WorkerId, opening: Opening) -> Record {
-        let counters = self.counters(worker, &opening.labels);
-        counters.opened.increment(1);
+        let source_port = opening.source.port();
+        let course = self.course(worker, opening);
+        course.counters.opened.increment(1);
         let record = Record {
-            recorder: Arc::clone(self),
-            meter: counters.meter(opening.labels.reporter),
+            meter: Arc::new(course.counters.meter.another()),
+            course,
+            source_port,
             attempts: 1,
-            labels: Arc::clone(&counters.labels),
-            counters,
-            source: opening.source,
-            destination: opening.destination,
-            authority: opening.authority,
             opened_at: Instant::now(),
             closed: Closed::No,
         };
@@ -255,17 +288,32 @@ impl Recorder {
         self.cached.let_go();
     }
 
+    fn course(self: &Arc<Self>, worker: WorkerId, opening: Opening) -> Arc<Course> {
+        let course = Course {
+            recorder: Arc::clone(self),
+            counters: self.counters(worker, &opening.labels),
+            source: opening.source.ip(),
+            destination: opening.destination,
+            authority: opening.authority,
+        };
+        COURSES.with(|courses| courses.share(course))
+    }
+
     fn counters(&self, worker: WorkerId, labels: &Labels) -> Arc<Counters> {
         self.cached.of(worker, labels, || {
             let all = Arc::new(labels.clone());
             let counters = labels.with_flag(Flag::None, |labels| {
                 let counter = |name: &str| self.metrics.counter(name, labels);
+                let from_client = Arc::new(Total(counter("istio_tcp_received_bytes_total")));
+                let to_client = Arc::new(Total(counter("istio_tcp_sent_bytes_total")));
                 Counters {
                     labels: Arc::clone(&all),
                     opened: counter("istio_tcp_connections_opened_total"),
                     closed: counter("istio_tcp_connections_closed_total"),
-                    received: Arc::new(Total(counter("istio_tcp_received_bytes_total"))),
-                    sent: Arc::new(Total(counter("istio_tcp_sent_bytes_total"))),
+                    meter: match all.reporter {
+                        Reporter::Source => Meter::with_counters(from_client, to_client),
+                        Reporter::Destination => Meter::with_counters(to_client, from_client),
+                    },
                 }
             });
             (all, counters)
@@ -282,16 +330,13 @@ impl Record {
     /// The connection goes on to another endpoint, as the attempt before failed. Where that one counts under other
     /// labels, the connection is closed there and opened here, so that each series stays balanced; it has not failed.
     pub fn moved(&mut self, worker: WorkerId, opening: Opening, failed: Flag) {
-        let counters = self.recorder.counters(worker, &opening.labels);
-        let labels = Arc::clone(&counters.labels);
-        if !labels.count_as(&self.labels) {
+        let course = self.course.recorder.course(worker, opening);
+        if !course.counters.labels.count_as(self.ends().labels) {
             self.count_closed(failed);
-            counters.opened.increment(1);
+            course.counters.opened.increment(1);
         }
-        self.meter = counters.meter(labels.reporter);
-        (self.labels, self.counters) = (labels, counters);
-        (self.source, self.destination) = (opening.source, opening.destination);
-        self.authority = opening.authority;
+        self.meter = Arc::new(course.counters.meter.another());
+        self.course = course;
         self.log_opened();
     }
 
@@ -304,14 +349,18 @@ impl Record {
         self.finish(&result);
     }
 
+    fn ends(&self) -> lines::Ends<'_> {
+        self.course.ends(self.source_port)
+    }
+
     fn count_closed(&self, flag: Flag) {
         if flag == Flag::None {
-            return self.counters.closed.increment(1);
+            return self.course.counters.closed.increment(1);
         }
-        let metrics = &self.recorder.metrics;
+        let metrics = &self.course.recorder.metrics;
         let closed =
             |labels: &[(&str, &str)]| metrics.counter("istio_tcp_connections_closed_total", labels);
-        self.labels.with_flag(flag, closed).increment(1);
+        self.ends().labels.with_flag(flag, closed).increment(1);
     }
 
     fn finish(&mut self, result: &Result<(), Failure>) {
@@ -319,27 +368,37 @@ impl Record {
             return;
         }
         let flag = result.as_ref().err().map_or(Flag::None, Failure::flag);
-        let recorder = &self.recorder;
+        let recorder = &self.course.recorder;
         self.count_closed(flag);
         if flag != Flag::None {
-            recorder.failed(&self.labels, flag).increment(1);
+            recorder.failed(self.ends().labels, flag).increment(1);
         }
         if let Err(failure) = result
             && flag != Flag::None
         {
-            recorder.list(&self.labels, self.source, self.destination, failure);
+            recorder.list(
+                self.ends().labels,
+                self.ends().source,
+                self.course.destination,
+                failure,
+            );
         }
         self.tell(result.as_ref().err(), flag);
     }
 
     /// To the log, and to whoever else is to hear of it. What was refused is in the log in any case.
     fn tell(&self, failure: Option<&Failure>, flag: Flag) {
-        let labels = &self.labels;
+        let labels = self.ends().labels;
         let own = match labels.reporter {
             Reporter::Source => &labels.source,
             Reporter::Destination => &labels.destination,
         };
-        let Some(told) = self.recorder.telling.of(labels.reporter, &own.namespace) else {
+        let Some(told) = self
+            .course
+            .recorder
+            .telling
+            .of(labels.reporter, &own.namespace)
+        else {
             return self.log_complete(failure);
         };
         if told.own_line || flag != Flag::None {
@@ -348,19 +407,23 @@ impl Record {
         if told.collectors.is_empty() {
             return;
         }
+        let authority = self.course.authority.as_ref().map(Authority::to_string);
         let bytes = [self.meter.sent(), self.meter.received()];
         let record = otlp::record(&otlp::Ended {
             labels,
-            source: self.source,
-            destination: self.destination,
-            authority: self.authority.as_deref(),
+            source: self.ends().source,
+            destination: self.course.destination,
+            authority: authority.as_deref(),
             took: self.opened_at.elapsed(),
             bytes,
             flag: flag.as_str(),
             error: failure.map(Failure::to_string),
         });
         for to in &told.collectors {
-            self.recorder.exporter.tell(Arc::clone(to), record.clone());
+            self.course
+                .recorder
+                .exporter
+                .tell(Arc::clone(to), record.clone());
         }
     }
 }

@@ -43,7 +43,7 @@ fn canonical(address: &SockAddr) -> io::Result<SocketAddr> {
 /// # Errors
 /// The kernel's, where they may not.
 pub fn may_borrow_sources(netns: &Netns) -> io::Result<()> {
-    netns.enter(|| set_transparent(&tcp(Ipv4Addr::UNSPECIFIED.into())?, true))?
+    netns.enter(|| set_transparent(&tcp(Domain::IPV4)?, true))?
 }
 
 /// What a listener in a pod is like.
@@ -88,7 +88,7 @@ pub fn listen_at(
     options: ListenOptions,
 ) -> io::Result<TcpListener> {
     let socket = netns.enter(|| -> io::Result<_> {
-        let socket = tcp(address.ip())?;
+        let socket = tcp(domain_of(address.ip()))?;
         if address.is_ipv6() {
             socket.set_only_v6(!address.ip().is_unspecified())?;
         }
@@ -115,27 +115,72 @@ pub fn tcp_socket(
     mark: Option<u32>,
     bind: Option<IpAddr>,
 ) -> io::Result<Socket> {
+    let socket = netns.enter(|| tcp(family))??;
+    prepare(&socket, mark, bind)?;
+    Ok(socket)
+}
+
+/// Up to `count` sockets by one visit to a namespace, at least one; each is to be [prepared](prepare).
+///
+/// # Errors
+/// Those of entering the namespace, and of making the first.
+pub fn tcp_sockets(
+    netns: &Netns,
+    family: Domain,
+    count: usize,
+) -> io::Result<(Socket, Vec<Socket>)> {
     netns.enter(|| {
-        let socket = Socket::new(
-            family,
-            Type::STREAM.nonblocking().cloexec(),
-            Some(Protocol::TCP),
-        )?;
-        socket.set_tcp_nodelay(true)?;
-        if let Some(mark) = mark {
-            socket.set_mark(match bind {
-                Some(_) => mark | BORROWED_SOURCE_MARK.value & !PACKET_MARK.mask,
-                None => mark,
-            })?;
-        }
-        if let Some(address) = bind {
-            set_transparent(&socket, true)?;
-            // The port is chosen at connect, so that one source may hold one port towards many destinations.
-            setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
-            socket.bind(&SocketAddr::new(address, 0).into())?;
-        }
-        Ok(socket)
+        let first = tcp(family)?;
+        Ok((first, (1..count).map_while(|_| tcp(family).ok()).collect()))
     })?
+}
+
+/// Makes of a fresh socket what [`tcp_socket`] gives.
+///
+/// # Errors
+/// The kernel's, above all where a capability is missing.
+pub fn prepare(socket: &Socket, mark: Option<u32>, bind: Option<IpAddr>) -> io::Result<()> {
+    socket.set_tcp_nodelay(true)?;
+    if let Some(mark) = mark {
+        socket.set_mark(match bind {
+            Some(_) => mark | BORROWED_SOURCE_MARK.value & !PACKET_MARK.mask,
+            None => mark,
+        })?;
+    }
+    if let Some(address) = bind {
+        set_transparent(socket, true)?;
+        // The port is chosen at connect, so that one source may hold one port towards many destinations.
+        setsockopt(socket, sockopt::IpBindAddressNoPort, &true)?;
+        socket.bind(&SocketAddr::new(address, 0).into())?;
+    }
+    Ok(())
+}
+
+/// How a kind of connection moves its bytes; what is none is left to the kernel.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Tuning {
+    /// The congestion control, by the kernel's name for it.
+    pub congestion: Option<String>,
+    /// Bytes of each of the socket's two buffers, up to `net.core.wmem_max` and `rmem_max`. Ends their tuning themselves.
+    pub buffer: Option<usize>,
+}
+
+impl Tuning {
+    /// For a socket before it connects, or for all that a listener accepts.
+    ///
+    /// # Errors
+    /// The kernel has no such congestion control, or does not let this process choose it.
+    pub fn apply(&self, socket: &impl AsFd) -> io::Result<()> {
+        let socket = SockRef::from(socket);
+        if let Some(name) = &self.congestion {
+            socket.set_tcp_congestion(name.as_bytes())?;
+        }
+        if let Some(bytes) = self.buffer {
+            socket.set_send_buffer_size(bytes)?;
+            socket.set_recv_buffer_size(bytes)?;
+        }
+        Ok(())
+    }
 }
 
 /// A UDP socket on one address inside a namespace, non-blocking.
@@ -293,9 +338,9 @@ pub fn set_user_timeout(socket: &impl AsFd, timeout: Duration) -> io::Result<()>
     SockRef::from(socket).set_tcp_user_timeout(Some(timeout))
 }
 
-fn tcp(family: IpAddr) -> io::Result<Socket> {
+fn tcp(family: Domain) -> io::Result<Socket> {
     Socket::new(
-        domain_of(family),
+        family,
         Type::STREAM.nonblocking().cloexec(),
         Some(Protocol::TCP),
     )

@@ -157,3 +157,25 @@ fn a_connector_speaks_from_a_foreign_address() {
     assert_eq!(own.mark().unwrap(), PACKET_MARK.value);
     socket::may_borrow_sources(&other).unwrap();
 }
+
+#[test]
+fn sockets_made_together_are_all_of_the_namespace_and_accepted_as_the_listener_is_tuned() {
+    let other = netns();
+    let listener = socket::listen(&other, 15001, OPTIONS).unwrap();
+    listener.set_nonblocking(false).unwrap();
+    let tuning = socket::Tuning {
+        congestion: Some("reno".into()),
+        buffer: Some(50_000),
+    };
+    tuning.apply(&listener).unwrap();
+    let (first, more) = socket::tcp_sockets(&other, Domain::IPV4, 4).unwrap();
+    assert_eq!(more.len(), 3);
+    for made in more.into_iter().chain([first]) {
+        made.set_nonblocking(false).unwrap();
+        socket::start_connecting(&made, (Ipv4Addr::LOCALHOST, 15001).into()).unwrap();
+        let accepted = socket2::Socket::from(listener.accept().unwrap().0);
+        assert!(accepted.tcp_congestion().unwrap().starts_with(b"reno"));
+        // The kernel doubles it, for its own bookkeeping.
+        assert_eq!(accepted.send_buffer_size().unwrap(), 100_000);
+    }
+}

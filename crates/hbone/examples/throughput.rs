@@ -20,7 +20,7 @@ use tokio::sync::watch;
 struct Loopback;
 
 impl Dial for Loopback {
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'_, std::io::Result<TcpStream>> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, std::io::Result<TcpStream>> {
         Box::pin(TcpStream::connect(to))
     }
 }

@@ -40,8 +40,8 @@ pub use identity::BoxFuture;
 
 /// Makes the TCP connection to a peer: from the right namespace, with the right mark and source address.
 pub trait Dial: Send + Sync {
-    /// Connects. The time-out is the caller's.
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<TcpStream>>;
+    /// Connects, once polled; that may be after whoever asked is gone. The time-out is the caller's.
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>>;
 }
 
 /// What is known of the tunnel that carries a stream.
@@ -60,6 +60,9 @@ pub(crate) const TLS_BUFFER: usize = 256 * 1024 + 1024;
 
 /// How long the far end of a carrier may take to close its side, once this one has said that nothing more comes.
 const FAREWELL: Duration = Duration::from_secs(30);
+
+/// How long a tunnel is kept that a crowd needed beside the first, once the crowd is gone.
+const AFTER_A_CROWD: Duration = Duration::from_secs(1);
 
 /// A tunnel as its users see it: where to open streams, and how many are open.
 pub(crate) struct Tunnel {
@@ -106,8 +109,14 @@ struct State {
     /// Gone once no new stream is wanted. The engine closes the connection when the last stream has ended.
     opener: Option<Opener>,
     streams: usize,
-    /// Whether a stream was ever opened.
+    /// Whether a stream was ever opened, or it was made to wait for one.
     leased: bool,
+    /// Whether it ever was nearly full.
+    filled: bool,
+    /// Whether it was since it last was less than half full.
+    filling: bool,
+    /// Whether its ends had a tunnel already.
+    additional: bool,
     /// When the last stream was opened or ended.
     used: Instant,
 }
@@ -127,6 +136,8 @@ impl Drop for Slot {
 pub(crate) struct Lease {
     pub(crate) tunnel: Arc<Tunnel>,
     pub(crate) reused: bool,
+    /// With this stream only a quarter of the places is left; told once for each time that it fills.
+    pub(crate) fills: bool,
     opener: Opener,
     slot: Slot,
 }
@@ -152,6 +163,9 @@ impl Tunnel {
                 opener: Some(opener),
                 streams: 0,
                 leased: false,
+                filled: false,
+                filling: false,
+                additional: false,
                 used: Instant::now(),
             }),
         })
@@ -178,19 +192,34 @@ impl Tunnel {
             state.opener = None;
             return Checkout::Dead;
         };
-        if state.streams >= self.most.min(most) {
+        let most = self.most.min(most);
+        if state.streams >= most {
             return Checkout::Full;
         }
         let opener = opener.clone();
         let reused = std::mem::replace(&mut state.leased, true);
         state.streams += 1;
         state.used = Instant::now();
+        let nearly_full = (1..=most / 4).contains(&(most - state.streams));
+        state.filled |= nearly_full;
+        state.filling &= state.streams >= most / 2;
         Checkout::Ready(Lease {
+            fills: nearly_full && !std::mem::replace(&mut state.filling, true),
             tunnel: Arc::clone(self),
             reused,
             opener,
             slot: Slot(Arc::clone(self)),
         })
+    }
+
+    /// It waits for its first stream, and like any that is kept may be dead when that comes.
+    pub(crate) fn stand_by(&self) {
+        self.state.lock().leased = true;
+    }
+
+    /// Its ends have a tunnel already.
+    pub(crate) fn set_additional(&self) {
+        self.state.lock().additional = true;
     }
 
     /// Opens no more streams here; closes once the last one has ended.
@@ -220,10 +249,17 @@ impl Tunnel {
         (state.streams > 0, state.used)
     }
 
-    /// When it may be released for want of use; `None` while it is in use.
-    fn unused_since(&self) -> Option<Instant> {
+    /// When to look again whether it is of use, if it is kept `unused` for so long; not after `now` if it is of none.
+    fn release_at(&self, unused: Duration, now: Instant) -> Instant {
         let state = self.state.lock();
-        (state.streams == 0).then_some(state.used)
+        let since = if state.streams == 0 { state.used } else { now };
+        let due = since + unused;
+        match (state.additional, state.filled) {
+            (false, _) => due,
+            (true, true) => due.min(since + AFTER_A_CROWD),
+            // The last of its kind stays, unless a crowd fills it too.
+            (true, false) => due.min(now + AFTER_A_CROWD),
+        }
     }
 }
 
@@ -246,6 +282,7 @@ impl Lease {
             reused,
             opener,
             slot,
+            ..
         } = self;
         let before = tunnel.heard.count();
         let answer = async {
@@ -266,7 +303,10 @@ impl Lease {
                         receive: Receive::new(receive),
                         fate: tunnel.fate.clone(),
                     };
-                    Ok((Response::from_parts(head, ()), Inner::Library(stream)))
+                    Ok((
+                        Response::from_parts(head, ()),
+                        Inner::Library(Box::new(stream)),
+                    ))
                 }
             }
         };
@@ -303,7 +343,7 @@ pub(crate) struct Connected {
 /// Makes a tunnel for a key: certificate, TCP, TLS, HTTP/2, each with its time-out.
 pub(crate) async fn connect(
     key: &PoolKey,
-    dial: &dyn Dial,
+    dialling: impl Future<Output = io::Result<TcpStream>>,
     certificates: &dyn CertificateSource,
     config: &Config,
 ) -> Result<Connected, OpenError> {
@@ -319,7 +359,7 @@ pub(crate) async fn connect(
             reason: error.to_string().into(),
         },
     })?;
-    let socket = timeout(config.connect_timeout, dial.dial(key.address))
+    let socket = timeout(config.connect_timeout, dialling)
         .await
         .map_err(|_| OpenError::DialTimeout {
             address: key.address,
@@ -568,14 +608,14 @@ impl Release {
     fn new(after: Duration) -> Self {
         Self {
             after,
-            timer: Box::pin(sleep(after)),
+            timer: Box::pin(sleep(after.min(AFTER_A_CROWD))),
         }
     }
 
     fn poll_due(&mut self, cx: &mut Context<'_>, tunnel: &Tunnel) -> Poll<()> {
         while self.timer.as_mut().poll(cx).is_ready() {
             let now = Instant::now();
-            let due = tunnel.unused_since().unwrap_or(now) + self.after;
+            let due = tunnel.release_at(self.after, now);
             self.timer
                 .as_mut()
                 .reset(due.max(now + Duration::from_millis(1)));

@@ -38,7 +38,7 @@ pub struct Config {
     pub pool_max_streams: u32,
     /// Tunnels that one pool keeps for later use; beyond it the one unused for longest is let go.
     pub pool_max_tunnels: usize,
-    /// How long a tunnel without streams is kept.
+    /// How long a tunnel without streams is kept. Of those that a crowd has filled, all but the first go after a second.
     pub pool_unused_release: Duration,
     /// Bound on fetching the source's certificate.
     pub certificate_timeout: Duration,

@@ -12,7 +12,6 @@
 //! `secrets`, `record`, `outgoing`, `intake`, `frame`, `hpack`, `flow` and `session` are pure: bytes, time and limits
 //! in, bytes and events out. `handshake` and `tunnel` do the I/O, `stream` is what users hold.
 
-mod buffer;
 mod flow;
 mod frame;
 mod hpack;
@@ -24,6 +23,7 @@ mod secrets;
 #[doc(hidden)]
 pub mod hot;
 
+pub(crate) mod buffer;
 pub(crate) mod handshake;
 pub(crate) mod link;
 pub(crate) mod session;

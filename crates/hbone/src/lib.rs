@@ -53,6 +53,7 @@ pub use engine::hot;
 
 pub use client::{BoxFuture, Dial, TunnelInfo};
 pub use config::{Config, Engine};
+pub use engine::buffer::free_spare_buffers;
 pub use error::{BehindError, OpenError, ServeError, TunnelError, TunnelFault};
 pub use meter::{Count, Meter};
 pub use nested::{Behind, Ends, open_inside};

@@ -17,8 +17,8 @@ pub struct Meter {
     sent: AtomicU64,
     received: AtomicU64,
     spliced: AtomicU64,
-    count_sent: Option<Arc<dyn Count>>,
-    count_received: Option<Arc<dyn Count>>,
+    /// For what is sent, and for what is received.
+    metrics: Option<Arc<[Arc<dyn Count>; 2]>>,
 }
 
 impl Meter {
@@ -30,8 +30,15 @@ impl Meter {
     /// A meter that also feeds two metrics, resolved once for the connection.
     pub fn with_counters(sent: Arc<dyn Count>, received: Arc<dyn Count>) -> Self {
         Self {
-            count_sent: Some(sent),
-            count_received: Some(received),
+            metrics: Some(Arc::new([sent, received])),
+            ..Self::default()
+        }
+    }
+
+    /// A meter at zero that feeds the same metrics.
+    pub fn another(&self) -> Self {
+        Self {
+            metrics: self.metrics.clone(),
             ..Self::default()
         }
     }
@@ -75,12 +82,12 @@ impl Meter {
     pub(crate) fn add(&self, way: Way, bytes: usize) {
         let bytes = bytes as u64;
         let (own, metric) = match way {
-            Way::Sent => (&self.sent, &self.count_sent),
-            Way::Received => (&self.received, &self.count_received),
+            Way::Sent => (&self.sent, 0),
+            Way::Received => (&self.received, 1),
         };
         own.fetch_add(bytes, Ordering::Relaxed);
-        if let Some(metric) = metric {
-            metric.add(bytes);
+        if let Some(metrics) = &self.metrics {
+            metrics[metric].add(bytes);
         }
     }
 }

@@ -8,15 +8,18 @@
 //!              └─ make one (others wait for it) ─┘
 //! ```
 //!
+//! When the last tunnel of a key is three quarters full the next is made in the background, so that nobody waits for it.
 //! The map's lock is only held for look-ups, never while waiting.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
 use identity::CertificateSource;
 use parking_lot::Mutex;
 use spiffe::SpiffeId;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::client::{self, Checkout, Dial, Lease, RequestError, Tunnel, TunnelInfo};
@@ -67,7 +70,8 @@ struct Entry {
 }
 
 enum Step {
-    Use(Lease),
+    /// With the right to make the next tunnel, where that is due.
+    Use(Lease, Option<Making>),
     Wait(watch::Receiver<Option<OpenError>>),
     Make(Making),
 }
@@ -129,6 +133,7 @@ impl Pool {
                     if error.is_fatal_to_tunnel() {
                         tunnel.retire();
                         if reused && !replaced {
+                            self.retire_idle(key);
                             replaced = true;
                             continue;
                         }
@@ -181,10 +186,23 @@ impl Pool {
         &*self.0.certificates
     }
 
+    /// A peer that has lost one tunnel without a word has lost those that stand by as well.
+    fn retire_idle(&self, key: &PoolKey) {
+        if let Some(entry) = self.0.entries.lock().by_key.get(key) {
+            let idle = entry.tunnels.iter().filter(|tunnel| tunnel.streams() == 0);
+            idle.for_each(|tunnel| tunnel.retire());
+        }
+    }
+
     async fn lease(&self, key: &PoolKey, dial: &dyn Dial) -> Result<Lease, OpenError> {
         loop {
             match self.step(key)? {
-                Step::Use(lease) => return Ok(lease),
+                Step::Use(lease, next) => {
+                    if let Some(making) = next {
+                        self.make_ahead(making, dial);
+                    }
+                    return Ok(lease);
+                }
                 Step::Wait(mut making) => {
                     if let Ok(outcome) = making.wait_for(Option::is_some).await
                         && let Some(error) = &*outcome
@@ -203,13 +221,10 @@ impl Pool {
         if entries.closed {
             return Err(OpenError::PoolClosed);
         }
-        if !entries.by_key.contains_key(key) {
-            entries.by_key.insert(key.clone(), Entry::default());
-        }
-        let entry = entries
-            .by_key
-            .get_mut(key)
-            .expect("broken invariant: the entry was inserted above");
+        let entry = match entries.by_key.get_mut(key) {
+            Some(entry) => entry,
+            None => entries.by_key.entry(key.clone()).or_default(),
+        };
         let mut found = None;
         entry.tunnels.retain(|tunnel| {
             if found.is_some() {
@@ -223,33 +238,70 @@ impl Pool {
             true
         });
         if let Some(lease) = found {
-            return Ok(Step::Use(lease));
+            let is_last = |last| Arc::ptr_eq(last, &lease.tunnel);
+            let due =
+                lease.fills && entry.making.is_none() && entry.tunnels.last().is_some_and(is_last);
+            return Ok(Step::Use(lease, due.then(|| self.making(key, entry))));
         }
-        if let Some(making) = &entry.making {
-            return Ok(Step::Wait(making.clone()));
-        }
+        Ok(match &entry.making {
+            Some(making) => Step::Wait(making.clone()),
+            None => Step::Make(self.making(key, entry)),
+        })
+    }
+
+    fn making(&self, key: &PoolKey, entry: &mut Entry) -> Making {
         let (sender, receiver) = watch::channel(None);
         entry.making = Some(receiver);
-        Ok(Step::Make(Making {
+        Making {
             pool: Arc::downgrade(&self.0),
             key: key.clone(),
             sender,
-        }))
+        }
     }
 
+    /// Makes a tunnel and takes the first place in it.
     async fn make(&self, making: Making, dial: &dyn Dial) -> Result<Lease, OpenError> {
-        let Inner {
-            config,
-            certificates,
-            ..
-        } = &*self.0;
-        let connected = match client::connect(&making.key, dial, &**certificates, config).await {
-            Ok(connected) => connected,
-            Err(error) => {
-                making.fail(error.clone());
-                return Err(error);
-            }
+        let address = making.key.address;
+        let tunnel = self
+            .connect(&making, async { dial.dial(address).await })
+            .await?;
+        let Checkout::Ready(lease) = tunnel.checkout() else {
+            let source = TunnelError::closed();
+            return Err(OpenError::Tunnel { address, source });
         };
+        self.keep(&making.key, tunnel)?;
+        Ok(lease)
+    }
+
+    /// Makes a tunnel that nobody needs yet, unless it would displace another.
+    fn make_ahead(&self, making: Making, dial: &dyn Dial) {
+        if self.tunnels() >= self.0.config.pool_max_tunnels {
+            return;
+        }
+        let (pool, peer) = (self.clone(), making.key.address);
+        let dialling = dial.dial(peer);
+        tokio::spawn(async move {
+            let made = tokio::select! {
+                made = pool.connect(&making, dialling) => made,
+                () = making.sender.closed() => Err(OpenError::PoolClosed),
+            };
+            let made = made.inspect(|tunnel| tunnel.stand_by());
+            if let Err(error) = made.and_then(|tunnel| pool.keep(&making.key, tunnel)) {
+                tracing::debug!(%peer, %error, "no tunnel ahead of need");
+            }
+        });
+    }
+
+    /// A tunnel that runs; those who wait for it are told why there is none.
+    async fn connect(
+        &self,
+        making: &Making,
+        dialling: impl Future<Output = io::Result<TcpStream>>,
+    ) -> Result<Arc<Tunnel>, OpenError> {
+        let connecting = client::connect(&making.key, dialling, self.certificates(), self.config());
+        let connected = Box::pin(connecting)
+            .await
+            .inspect_err(|error| making.fail(error.clone()))?;
         let tunnel = connected.tunnel;
         let key = making.key.clone();
         let pool = Arc::downgrade(&self.0);
@@ -266,37 +318,26 @@ impl Pool {
                 pool.entries.lock().forget(&key, &forgotten);
             }
         });
-        self.keep(&making.key, tunnel)
+        Ok(tunnel)
     }
 
-    /// Keeps a new tunnel and takes the first place in it.
-    fn keep(&self, key: &PoolKey, tunnel: Arc<Tunnel>) -> Result<Lease, OpenError> {
+    fn keep(&self, key: &PoolKey, tunnel: Arc<Tunnel>) -> Result<(), OpenError> {
         let mut entries = self.0.entries.lock();
         if entries.closed {
             tunnel.retire();
             return Err(OpenError::PoolClosed);
         }
-        let lease = match tunnel.checkout() {
-            Checkout::Ready(lease) => lease,
-            Checkout::Full | Checkout::Dead => {
-                return Err(OpenError::Tunnel {
-                    address: key.address,
-                    source: TunnelError::closed(),
-                });
-            }
-        };
         let evicted = entries.make_room(self.0.config.pool_max_tunnels);
-        entries
-            .by_key
-            .entry(key.clone())
-            .or_default()
-            .tunnels
-            .push(tunnel);
+        let tunnels = &mut entries.by_key.entry(key.clone()).or_default().tunnels;
+        if !tunnels.is_empty() {
+            tunnel.set_additional();
+        }
+        tunnels.push(tunnel);
         drop(entries);
         for tunnel in evicted {
             tunnel.retire();
         }
-        Ok(lease)
+        Ok(())
     }
 }
 
@@ -373,7 +414,7 @@ struct Making {
 }
 
 impl Making {
-    fn fail(self, error: OpenError) {
+    fn fail(&self, error: OpenError) {
         self.sender.send_replace(Some(error));
     }
 }

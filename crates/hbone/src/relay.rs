@@ -36,7 +36,6 @@ use sink::{TcpSink, TunnelSink};
 
 use crate::error::{TunnelError, TunnelFault};
 use crate::meter::{Meter, Way};
-use crate::stop::Stop;
 use crate::stream::LibraryStream;
 
 pub use streams::{Heard, relay_streams};
@@ -69,7 +68,7 @@ pub enum End {
         /// How.
         error: Arc<io::Error>,
     },
-    /// [`Stop`] was called; both sides were reset.
+    /// [`Stop`](crate::Stop) was called; both sides were reset.
     Stopped {
         /// The reason given.
         reason: Arc<str>,
@@ -191,9 +190,8 @@ pub(crate) fn relay_stream(
     stream: LibraryStream,
     socket: TcpStream,
     meter: &Arc<Meter>,
-    stop: &Stop,
 ) -> impl Future<Output = Outcome> + Send + use<> {
-    let (meter, stop) = (Arc::clone(meter), stop.clone());
+    let meter = Arc::clone(meter);
     let mut near = SocketGuard::new(socket);
     let mut far = StreamGuard::new(stream);
     let progress = Progress::default();
@@ -215,7 +213,7 @@ pub(crate) fn relay_stream(
                     deliver::Fault::Sink(error) => Fault::near(error),
                 }
             };
-            until_end(up, down, &progress, &stop).await
+            until_end(up, down, &progress).await
         };
         let end = match (end, far.stream.fate.withdrawn()) {
             (End::Finished, _) => End::Finished,
@@ -237,14 +235,13 @@ pub(crate) fn relay_stream(
 }
 
 /// Copies between two sockets, for traffic that takes no tunnel, by the same rules as
-/// [`Stream::relay`](crate::Stream::relay). A direction that has become bulk is spliced: its bytes stay in the kernel.
+/// [`Stream::carry`](crate::Stream::carry). A direction that has become bulk is spliced: its bytes stay in the kernel.
 pub fn relay_tcp(
     near: TcpStream,
     far: TcpStream,
     meter: &Arc<Meter>,
-    stop: &Stop,
 ) -> impl Future<Output = Outcome> + Send + use<> {
-    let (meter, stop) = (Arc::clone(meter), stop.clone());
+    let meter = Arc::clone(meter);
     let mut near = SocketGuard::new(near);
     let mut far = SocketGuard::new(far);
     let progress = Progress::default();
@@ -274,7 +271,7 @@ pub fn relay_tcp(
                     carry::Fault::Sink(broken) => Fault::near(broken),
                 }
             };
-            until_end(up, down, &progress, &stop).await
+            until_end(up, down, &progress).await
         };
         if matches!(end, End::Finished) {
             near.in_order();
@@ -298,15 +295,10 @@ async fn until_end(
     up: impl Future<Output = Fault>,
     down: impl Future<Output = Fault>,
     progress: &Progress,
-    stop: &Stop,
 ) -> End {
     let mut up = pin!(up);
     let mut down = pin!(down);
-    let mut stopped = pin!(stop.stopped());
     poll_fn(|cx| {
-        if let Poll::Ready(reason) = stopped.as_mut().poll(cx) {
-            return Poll::Ready(End::Stopped { reason });
-        }
         // Down first: when it finishes, up has to know in the same turn.
         let fault = match down.as_mut().poll(cx) {
             Poll::Ready(fault) => Poll::Ready(fault),
@@ -389,9 +381,9 @@ mod tests {
 
     #[test]
     fn futures_of_relays_stay_small() {
-        type Given<'a, S> = (S, TcpStream, &'a Arc<Meter>, &'a Stop);
-        let stream = size_of_future(|(a, b, c, d): Given<'_, _>| relay_stream(a, b, c, d));
-        let tcp = size_of_future(|(a, b, c, d): Given<'_, _>| relay_tcp(a, b, c, d));
+        type Given<'a, S> = (S, TcpStream, &'a Arc<Meter>);
+        let stream = size_of_future(|(a, b, c): Given<'_, _>| relay_stream(a, b, c));
+        let tcp = size_of_future(|(a, b, c): Given<'_, _>| relay_tcp(a, b, c));
         assert!(
             stream <= 1536,
             "relay between stream and socket: {stream} bytes"

@@ -107,7 +107,8 @@ impl Server {
                     certificate,
                     address: peer_address,
                 };
-                self.serve_library(accepted, handler, drain).await
+                // Boxed: the fallback should not make every tunnel larger.
+                Box::pin(self.serve_library(accepted, handler, drain)).await
             }
         }
     }
@@ -203,11 +204,11 @@ impl Incoming {
                 let receive = early.lock().take().ok_or_else(TunnelError::closed)?;
                 responder.answered = true;
                 let transmit = responder.respond.send_response(accepted, false)?;
-                Inner::Library(LibraryStream {
+                Inner::Library(Box::new(LibraryStream {
                     transmit: Transmit::new(transmit, TunnelEnd::Server),
                     receive,
                     fate,
-                })
+                }))
             }
         };
         Ok(Stream { inner, _slot: None })

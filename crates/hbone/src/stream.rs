@@ -18,12 +18,11 @@ use tokio_util::either::Either;
 
 use crate::chunks::Chunks;
 use crate::client::Slot;
-use crate::engine;
-use crate::engine::stream::OwnStream;
+use crate::engine::stream::{OwnStream, Relay};
 use crate::error::TunnelError;
 use crate::fate::Fate;
 use crate::meter::Meter;
-use crate::relay::{self, Outcome};
+use crate::relay::{self, End, Outcome};
 use crate::stop::Stop;
 
 /// The largest piece taken from one `poll_write`.
@@ -39,7 +38,7 @@ pub struct Stream {
 /// A stream of one engine or the other.
 pub(crate) enum Inner {
     Own(OwnStream),
-    Library(LibraryStream),
+    Library(Box<LibraryStream>),
 }
 
 /// A stream of the h2 library.
@@ -51,31 +50,42 @@ pub(crate) struct LibraryStream {
 }
 
 impl Stream {
-    /// Copies between the stream and a socket until both directions have ended, one side was reset, or `stop` says
-    /// so. FIN and RST are mirrored; whenever it does not end in order, both sides are reset.
+    /// Copies between the stream and a socket until both directions have ended or one side was reset. FIN and RST are
+    /// mirrored; whenever it does not end in order, both sides are reset as the future is dropped.
     ///
     /// What leaves has been gathered already: whoever made the socket has set TCP_NODELAY.
-    ///
-    /// Dropping the future before it is done resets both sides too.
+    pub fn carry(
+        self,
+        socket: TcpStream,
+        meter: &Arc<Meter>,
+    ) -> impl Future<Output = Outcome> + Send + Unpin + use<> {
+        let Self { inner, _slot } = self;
+        match inner {
+            Inner::Own(stream) => Either::Left(Relay::new(stream, _slot, socket, meter)),
+            // Boxed: the fallback should not make every connection larger.
+            Inner::Library(stream) => {
+                let relay = relay::relay_stream(*stream, socket, meter);
+                Either::Right(Box::pin(relay.inspect(move |_| drop(_slot))))
+            }
+        }
+    }
+
+    /// As [`Self::carry`], or until `stop` says so.
     pub fn relay(
         self,
         socket: TcpStream,
         meter: &Arc<Meter>,
         stop: &Stop,
     ) -> impl Future<Output = Outcome> + Send + use<> {
-        let Self { inner, _slot } = self;
-        let relay = match inner {
-            Inner::Own(stream) => Either::Left(engine::stream::relay(stream, socket, meter, stop)),
-            // Boxed: the fallback should not make every connection larger.
-            Inner::Library(stream) => {
-                Either::Right(Box::pin(relay::relay_stream(stream, socket, meter, stop)))
+        let carried = self.carry(socket, meter);
+        let (meter, stop) = (Arc::clone(meter), stop.clone());
+        async move {
+            tokio::select! {
+                biased;
+                reason = stop.stopped() => relay::outcome(&meter, End::Stopped { reason }),
+                outcome = carried => outcome,
             }
-        };
-        // Not an async block: it would have room for the relay twice, before it begins and while it lasts.
-        relay.map(move |outcome| {
-            drop(_slot);
-            outcome
-        })
+        }
     }
 
     /// Ready when the peer has given the stream up or its tunnel broke, also where nothing is left to read.

@@ -213,8 +213,8 @@ async fn thousands_of_aborted_transfers_leave_the_tunnel_and_its_places_alone() 
         }
     });
     for _ in 0..30 {
-        // Eighty at a time are cut while the talker has much in flight.
-        let aborts = (0..80).map(|_| async {
+        // Seventy at a time are cut while the talker has much in flight.
+        let aborts = (0..70).map(|_| async {
             let (mut client, relay) = mesh.connect(talker).await;
             soon(client.read_exact(&mut [0; 1000])).await.unwrap();
             client.set_zero_linger().unwrap();

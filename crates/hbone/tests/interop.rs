@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Mesh, soon};
+use crate::common::{Mesh, pattern, soon};
 use hbone::{Config, End, Engine, Side};
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -20,16 +20,6 @@ fn with(engine: Engine) -> Config {
         engine,
         ..Config::default()
     }
-}
-
-fn pattern(seed: u8, length: usize) -> Vec<u8> {
-    let mut state = u32::from(seed) + 1;
-    (0..length)
-        .map(|_| {
-            state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            (state >> 24) as u8
-        })
-        .collect()
 }
 
 /// What one connection does.

@@ -16,3 +16,4 @@ mod standing;
 
 mod flood;
 mod interop;
+mod peers;

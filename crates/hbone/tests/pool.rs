@@ -121,6 +121,90 @@ async fn a_maker_that_gives_up_is_succeeded_by_a_waiter() {
 }
 
 #[tokio::test]
+async fn the_next_tunnel_is_there_before_anybody_waits_for_it() {
+    let mesh = Mesh::new().await;
+    let target = echo().await;
+    let mut streams = Vec::new();
+    for open in 1..=101 {
+        streams.push(soon(mesh.open(target)).await.unwrap());
+        let tunnels = if open < 75 { 1 } else { 2 };
+        assert_eq!(mesh.dial.count(), tunnels, "at {open} streams");
+        until(|| mesh.pool.tunnels() == tunnels).await;
+    }
+    assert!(streams[100].1.reused);
+}
+
+#[tokio::test]
+async fn of_the_tunnels_of_a_crowd_the_first_and_the_last_stay() {
+    let mesh = Mesh::with(Config {
+        pool_max_streams: 8,
+        ..config()
+    })
+    .await;
+    let target = echo().await;
+    let mut crowd = Vec::new();
+    for _ in 0..41 {
+        crowd.push(soon(mesh.open(target)).await.unwrap());
+    }
+    assert_eq!(mesh.pool.tunnels(), 6);
+    drop(crowd);
+    until(|| mesh.pool.tunnels() == 2).await;
+    tokio::time::sleep(Duration::from_millis(1200)).await;
+    assert_eq!(mesh.pool.tunnels(), 2);
+}
+
+#[tokio::test]
+async fn a_next_tunnel_that_fails_is_nobodys_loss() {
+    let mesh = Mesh::new().await;
+    let target = echo().await;
+    let mut streams = vec![soon(mesh.open(target)).await.unwrap()];
+    let nobody = "127.0.0.1:1".parse().unwrap();
+    *mesh.dial.instead.lock().unwrap() = Some(nobody);
+    while streams.len() < 100 {
+        streams.push(soon(mesh.open(target)).await.unwrap());
+    }
+    assert_eq!((mesh.dial.count(), mesh.pool.tunnels()), (2, 1));
+    *mesh.dial.instead.lock().unwrap() = None;
+    // The next crowd tries again.
+    streams.clear();
+    while streams.len() < 75 {
+        streams.push(soon(mesh.open(target)).await.unwrap());
+    }
+    until(|| mesh.pool.tunnels() == 2).await;
+}
+
+#[tokio::test]
+async fn a_tunnel_that_died_standing_by_does_not_use_up_the_second_try() {
+    let mut mesh = Mesh::with(Config {
+        pool_max_streams: 4,
+        ..config()
+    })
+    .await;
+    let (listener, address) = listen().await;
+    mesh.key = crate::common::key(address);
+    let certificate = mesh.authority.issue(&id("server"));
+    tokio::spawn(async move {
+        // Each answers so many, and is found dead by the request after them.
+        for answers in [3, 0, 1] {
+            let mut tunnel =
+                raw::accept(&listener, &certificate, &h2::server::Builder::new()).await;
+            tokio::spawn(async move {
+                let mut open = Vec::new();
+                while let Some(Ok((_, mut respond))) = tunnel.accept().await
+                    && open.len() < answers
+                {
+                    open.push(respond.send_response(http::Response::new(()), false));
+                }
+            });
+        }
+    });
+    let first = soon(join_all((0..3).map(|_| mesh.open(address)))).await;
+    assert!(first.iter().all(Result::is_ok));
+    until(|| mesh.pool.tunnels() == 2).await;
+    assert!(!soon(mesh.open(address)).await.unwrap().1.reused);
+}
+
+#[tokio::test]
 async fn a_full_tunnel_is_joined_by_another_and_places_come_back() {
     let config = Config {
         pool_max_streams: 2,

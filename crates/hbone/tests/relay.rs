@@ -440,19 +440,17 @@ async fn a_reader_of_a_reset_stream_gets_an_error() {
 }
 
 /// Two applications joined by a relay without a tunnel.
-async fn tcp_relay(stop: Stop) -> (TcpStream, TcpStream, tokio::task::JoinHandle<Outcome>) {
+async fn tcp_relay() -> (TcpStream, TcpStream, tokio::task::JoinHandle<Outcome>) {
     let (near, captured) = tcp_pair().await;
     let (dialled, far) = tcp_pair().await;
     let relay =
-        tokio::spawn(
-            async move { relay_tcp(captured, dialled, &Arc::new(Meter::new()), &stop).await },
-        );
+        tokio::spawn(async move { relay_tcp(captured, dialled, &Arc::new(Meter::new())).await });
     (near, far, relay)
 }
 
 #[tokio::test]
 async fn tcp_relay_carries_bulk_both_ways_and_counts_it() {
-    let (near, far, relay) = tcp_relay(Stop::new()).await;
+    let (near, far, relay) = tcp_relay().await;
     let up = Arc::new(noise(3, 5 * MIB + 1));
     let down = Arc::new(noise(4, 6 * MIB + 2));
     let server = tokio::spawn(exchange(far, Arc::clone(&down), Arc::clone(&up)));
@@ -467,7 +465,7 @@ async fn tcp_relay_carries_bulk_both_ways_and_counts_it() {
 #[tokio::test]
 async fn tcp_relay_mirrors_fin_and_reset_each_way() {
     for near_first in [true, false] {
-        let (near, far, relay) = tcp_relay(Stop::new()).await;
+        let (near, far, relay) = tcp_relay().await;
         let (mut first, mut second) = if near_first { (near, far) } else { (far, near) };
         first.write_all(b"last words").await.unwrap();
         first.shutdown().await.unwrap();
@@ -490,13 +488,11 @@ async fn tcp_relay_mirrors_fin_and_reset_each_way() {
 }
 
 #[tokio::test]
-async fn tcp_relay_is_stopped_with_a_reason() {
-    let stop = Stop::new();
-    let (mut near, mut far, relay) = tcp_relay(stop.clone()).await;
-    stop.stop("policy change");
+async fn tcp_relay_that_is_dropped_resets_both_sides() {
+    let ((mut near, captured), (dialled, mut far)) = (tcp_pair().await, tcp_pair().await);
+    drop(relay_tcp(captured, dialled, &Arc::default()));
     expect_reset(&mut near).await;
     expect_reset(&mut far).await;
-    assert!(matches!(end_of(relay).await.end, End::Stopped { .. }));
 }
 
 /// A relay between two sockets and what it counts.
@@ -511,7 +507,7 @@ async fn counted_relay() -> (
     let meter = Arc::new(Meter::new());
     let relay = tokio::spawn({
         let meter = Arc::clone(&meter);
-        async move { relay_tcp(captured, dialled, &meter, &Stop::new()).await }
+        async move { relay_tcp(captured, dialled, &meter).await }
     });
     (near, far, meter, relay)
 }

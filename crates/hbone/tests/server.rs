@@ -218,7 +218,7 @@ async fn a_closed_port_and_a_time_out_are_told_apart() {
         fn dial(
             &self,
             _to: std::net::SocketAddr,
-        ) -> hbone::BoxFuture<'_, std::io::Result<TcpStream>> {
+        ) -> hbone::BoxFuture<'static, std::io::Result<TcpStream>> {
             Box::pin(std::future::pending())
         }
     }

@@ -501,7 +501,7 @@ pub(crate) async fn converse<F, Fut>(
 struct Loopback;
 
 impl Dial for Loopback {
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'_, std::io::Result<TcpStream>> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, std::io::Result<TcpStream>> {
         Box::pin(TcpStream::connect(to))
     }
 }

@@ -2,13 +2,13 @@
 //! `/debug/pprof/heap`: what holds memory, by the stacks that allocated it.
 //!
 //! Only jemalloc keeps such a record, from the moment that it is switched on; builds without the feature `jemalloc` use
-//! the system's allocator and say so.
+//! mimalloc and say so.
 
 use http::StatusCode;
 use ops::admin::{AdminRequest, AdminResponse, text};
 
 #[cfg(not(feature = "jemalloc"))]
-const NOT_BUILT: &str = "no heap profile: this build uses the system's allocator, which keeps no record; \
+const NOT_BUILT: &str = "no heap profile: this build uses mimalloc, which keeps no record; \
                          build with `--features jemalloc`\n";
 
 #[cfg(not(feature = "jemalloc"))]

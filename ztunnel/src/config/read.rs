@@ -293,6 +293,17 @@ pub(super) fn tcp(reader: &mut Reader<'_>) -> Tcp {
     Tcp {
         user_timeout: reader.either("USER_TIMEOUT_ENABLED", Some(longest), None),
         keepalive: reader.either("KEEPALIVE_ENABLED", Some(keepalive), None),
+        application: tuning(reader, "APPLICATION"),
+        tunnel: tuning(reader, "TUNNEL"),
+    }
+}
+
+fn tuning(reader: &mut Reader<'_>, kind: &str) -> capture::socket::Tuning {
+    let congestion = reader.text_with_default(&format!("{kind}_CONGESTION_CONTROL"));
+    let buffer = reader.number_within(&format!("{kind}_SOCKET_BUFFER"), 0..=1 << 30);
+    capture::socket::Tuning {
+        congestion: (congestion != "system").then_some(congestion),
+        buffer: (buffer > 0).then_some(buffer as usize),
     }
 }
 

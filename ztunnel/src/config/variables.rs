@@ -153,6 +153,26 @@ pub const VARIABLES: &[Variable] = &[
         "end connections whose data stays unacknowledged as long",
     ),
     variable(
+        "APPLICATION_CONGESTION_CONTROL",
+        "reno",
+        "within a pod, where nothing congests and pacing (bbr) only costs; system: the pod's own",
+    ),
+    variable(
+        "TUNNEL_CONGESTION_CONTROL",
+        "system",
+        "of tunnels, which cross the real network; system: the pod's own",
+    ),
+    variable(
+        "APPLICATION_SOCKET_BUFFER",
+        "0",
+        "bytes, within a pod; 0: tuned by the kernel, which net.core.[rw]mem_max does not cap",
+    ),
+    variable(
+        "TUNNEL_SOCKET_BUFFER",
+        "0",
+        "bytes, of tunnels; 0: tuned by the kernel, as long links need it",
+    ),
+    variable(
         "POOL_MAX_STREAMS_PER_CONNECTION",
         "100",
         "connections carried by one tunnel",
@@ -160,7 +180,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "POOL_UNUSED_RELEASE_TIMEOUT",
         "5m",
-        "an unused tunnel is closed after",
+        "an unused tunnel is closed after; those that a crowd filled beside the first, after 1s",
     ),
     variable(
         "HBONE_ENGINE",

@@ -20,7 +20,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::config::{AppTunnel, Baggage};
-use crate::connections::{ConnectionView, InboundFacts, Tracked};
+use crate::connections::{ConnectionView, InboundFacts, Meant, Tracked};
 use crate::failure::Failure;
 use crate::limits::Place;
 use crate::proxy::{OtherEnd, PodProxy};
@@ -96,7 +96,7 @@ impl Arrivals {
                 return Err(status);
             }
         };
-        let forwarded_host = forwarded_host(request).map(Arc::from);
+        let forwarded_host = forwarded_host(request).map(|host| Meant::Host(host.into()));
         let Accepted {
             workload,
             destination,
@@ -107,8 +107,7 @@ impl Arrivals {
         let (reached, authority, protocol) = match self.security {
             Security::SameNode => (destination, None, SAME_NODE),
             Security::MutualTls | Security::Unknown => {
-                let authority = request.authority.to_string().into();
-                (self.reached, Some(authority), "HBONE")
+                (self.reached, Some(request.authority.clone()), "HBONE")
             }
         };
         let record = pod.shared.recorder.open(
@@ -135,7 +134,7 @@ impl Arrivals {
         let view = ConnectionView {
             src: self.peer,
             original_dst: forwarded_host,
-            actual_dst: destination.to_string().into(),
+            actual_dst: destination,
             protocol,
             verdict: None,
         };

@@ -11,7 +11,6 @@
 //! Each next hop is routed anew, with what was tried left out: it obeys what the mesh says at that moment. The record is
 //! opened as soon as the other end is known, and follows the connection from endpoint to endpoint.
 
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -19,9 +18,9 @@ use mesh::Endpoint;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::debug;
 
-use super::Caller;
 use super::hop::{Hop, Reached, Upstream};
 use super::retry::{Blame, Cause, Verdict, judge};
+use super::{Caller, Client};
 use crate::connections::Tracked;
 use crate::endpoints::Using;
 use crate::failure::{Failure, Flag};
@@ -42,8 +41,7 @@ pub(super) struct Connected {
 
 pub(super) struct Attempts<'a> {
     caller: &'a Caller<'a>,
-    /// The address that the client reached.
-    reached: Option<SocketAddr>,
+    client: &'a Client,
     deadline: Instant,
     count: u32,
     /// Not asked again.
@@ -54,10 +52,10 @@ pub(super) struct Attempts<'a> {
 }
 
 impl<'a> Attempts<'a> {
-    pub(super) fn new(caller: &'a Caller<'a>, reached: Option<SocketAddr>) -> Self {
+    pub(super) fn new(caller: &'a Caller<'a>, client: &'a Client) -> Self {
         Self {
             caller,
-            reached,
+            client,
             deadline: Instant::now() + CONNECT_TIMEOUT,
             count: 0,
             tried: Vec::new(),
@@ -199,7 +197,7 @@ impl<'a> Attempts<'a> {
             return None;
         }
         let hop = self.caller.hop(&self.tried).await.ok()?;
-        let good = hop.is_fresh(&self.tried) && !hop.is_loop(self.reached);
+        let good = hop.is_fresh(&self.tried) && !hop.is_loop(self.client);
         good.then_some(hop)
     }
 }

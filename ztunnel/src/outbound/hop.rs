@@ -13,8 +13,8 @@ use tokio::net::TcpStream;
 
 use super::retry::Role;
 use super::same_node::{Local, Shortcut};
-use super::{Caller, baggage, gateway, labels};
-use crate::connections::ConnectionView;
+use super::{Caller, Client, baggage, gateway, labels};
+use crate::connections::{ConnectionView, Meant};
 use crate::endpoints::endpoint_of;
 use crate::failure::Failure;
 use crate::hostnames::HostError;
@@ -185,8 +185,8 @@ impl Hop {
 
     /// Whether this plain hop leads back to the very address that the client reached: it was not redirected but came to
     /// our port by itself, on an address of the pod that the mesh doesn't know, and would come back over and over.
-    pub(super) fn is_loop(&self, reached: Option<SocketAddr>) -> bool {
-        matches!(self.via, Via::Plain) && reached == Some(self.to)
+    pub(super) fn is_loop(&self, client: &Client) -> bool {
+        matches!(self.via, Via::Plain) && client.reached() == Some(self.to)
     }
 
     /// Whether it waits for a certificate of the source.
@@ -216,7 +216,7 @@ impl Hop {
             Via::Plain => (Security::Unknown, None),
             Via::SameNode(_) => (Security::SameNode, None),
             Via::Tunnel { authority, .. } | Via::Gateway { authority, .. } => {
-                (Security::MutualTls, Some(authority.to_string().into()))
+                (Security::MutualTls, Some(authority.clone()))
             }
         };
         let end = proven.unwrap_or_else(|| self.end.clone());
@@ -237,8 +237,8 @@ impl Hop {
         };
         ConnectionView {
             src: caller.peer,
-            original_dst: Some(original.to_string().into()),
-            actual_dst: self.to.to_string().into(),
+            original_dst: Some(Meant::Address(original)),
+            actual_dst: self.to,
             protocol,
             verdict: None,
         }
@@ -309,10 +309,11 @@ impl Hop {
 }
 
 /// Tunnels leave from inside the pod, so their source is the pod's own address without any binding.
-struct FromPod<'a>(&'a PodProxy);
+struct FromPod<'a>(&'a Arc<PodProxy>);
 
 impl Dial for FromPod<'_> {
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<TcpStream>> {
-        Box::pin(self.0.connect(to, OtherEnd::Elsewhere))
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
+        let pod = Arc::clone(self.0);
+        Box::pin(async move { pod.connect(to, OtherEnd::Tunnel).await })
     }
 }

@@ -17,13 +17,14 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use hbone::wire::{Authority, ConnectRequest};
-use hbone::{Meter, Stop, relay_tcp};
+use hbone::{Meter, relay_tcp};
 use identity::{PeerRole, Standing, WorkloadCertificate};
 use tokio::net::TcpStream;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::{Instrument as _, debug_span};
 
 use super::Caller;
+use crate::connections::Tracked;
 use crate::failure::Failure;
 use crate::inbound::arrival::{Arrivals, Arrived};
 use crate::proxy::PodProxy;
@@ -42,7 +43,6 @@ pub(super) struct Shortcut {
 
 /// A connection of two pods that is open at both.
 pub(super) struct Local {
-    pod: Arc<PodProxy>,
     arrived: Arrived,
     standings: [Standing; 2],
     _open: TaskTrackerToken,
@@ -111,7 +111,6 @@ impl Shortcut {
             status: status.as_u16(),
         })?;
         Ok(Local {
-            pod: Arc::clone(&self.pod),
             arrived,
             standings,
             _open: open,
@@ -136,11 +135,10 @@ impl Local {
     pub(super) async fn relay(
         self,
         client: TcpStream,
-        meter: &Arc<Meter>,
-        stop: &Stop,
-    ) -> Result<(), Failure> {
+        meter: Arc<Meter>,
+        mut at_source: Tracked,
+    ) -> (Result<(), Failure>, Tracked) {
         let Self {
-            pod,
             arrived,
             mut standings,
             _open,
@@ -148,34 +146,28 @@ impl Local {
         let Arrived {
             application,
             record,
-            tracked,
+            mut tracked,
             ..
         } = arrived;
-        let both = Arc::new(Meter::of_both_ends(meter, record.meter()));
+        let both = Arc::new(Meter::of_both_ends(&meter, record.meter()));
         // Whatever comes before the relay's own end drops it, and so resets both sides.
-        tokio::select! {
+        let (source, destination) = tokio::select! {
             biased;
-            reason = tracked.stop().stopped() => {
-                record.close(result_of(hbone::End::Stopped { reason }));
-                // To the client it looks like a reset by the other end.
-                Ok(())
-            }
+            // To the other pod, a stop in one looks like a reset.
+            failure = poll_fn(|cx| at_source.poll_stopped(cx)) => match failure {
+                Failure::Drained => (Err(failure), Err(Failure::Drained)),
+                _ => (Err(failure), Ok(())),
+            },
+            failure = poll_fn(|cx| tracked.poll_stopped(cx)) => (Ok(()), Err(failure)),
             reason = withdrawn(&mut standings) => {
-                record.close(Err(Failure::Revoked(Arc::clone(&reason))));
-                Err(Failure::Revoked(reason))
+                (Err(Failure::Revoked(Arc::clone(&reason))), Err(Failure::Revoked(reason)))
             }
-            // The record is closed as drained.
-            () = pod.cut() => Ok(()),
-            outcome = relay_tcp(client, application, &both, stop) => {
-                let end = outcome.end;
-                match &end {
-                    // The client's pod is gone, which to the destination looks like a reset.
-                    hbone::End::Stopped { .. } => record.close(Ok(())),
-                    _ => record.close(result_of(end.clone())),
-                }
-                result_of(end)
+            outcome = relay_tcp(client, application, &both) => {
+                (result_of(outcome.end.clone()), result_of(outcome.end))
             }
-        }
+        };
+        record.close(destination);
+        (source, at_source)
     }
 }
 

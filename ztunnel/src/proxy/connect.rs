@@ -10,7 +10,7 @@ use capture::socket::Connecting;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{PodProxy, StartError};
+use super::{PodProxy, StartError, stock};
 use crate::config::{InPod, Keepalive, OriginalSource, Tcp};
 use crate::failure::Failure;
 
@@ -50,6 +50,8 @@ pub enum OtherEnd {
     /// The pod itself, from `source` where that is somebody else's address. The same kernel tells when it is gone, so
     /// that nobody probes it.
     Application { source: Option<IpAddr> },
+    /// The far end of a tunnel.
+    Tunnel,
     /// Anybody else.
     Elsewhere,
 }
@@ -96,11 +98,18 @@ impl PodProxy {
         let mark = Some(self.shared.settings.inpod.mark);
         let source = match other {
             OtherEnd::Application { source } => source,
-            OtherEnd::Elsewhere => None,
+            OtherEnd::Tunnel | OtherEnd::Elsewhere => None,
         };
-        let socket = capture::socket::tcp_socket(&self.netns, family, mark, source)?;
-        if other == OtherEnd::Elsewhere {
-            set_timeouts(&socket, &self.shared.settings.tcp);
+        let socket = stock::take(&self.netns, family)?;
+        capture::socket::prepare(&socket, mark, source)?;
+        let tcp = &self.shared.settings.tcp;
+        match other {
+            OtherEnd::Application { .. } => tcp.application.apply(&socket)?,
+            OtherEnd::Tunnel => {
+                tcp.tunnel.apply(&socket)?;
+                set_timeouts(&socket, tcp);
+            }
+            OtherEnd::Elsewhere => set_timeouts(&socket, tcp),
         }
         let connecting = capture::socket::start_connecting(&socket, to)?;
         Ok((TcpStream::from_std(socket.into())?, connecting))

@@ -27,13 +27,13 @@ impl<F> UntilCut<F> {
     }
 }
 
-impl<F: Future<Output = ()>> Future for UntilCut<F> {
-    type Output = ();
+impl<F: Future<Output: Default>> Future for UntilCut<F> {
+    type Output = F::Output;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
         match this.cut.poll(cx) {
-            Poll::Ready(()) => Poll::Ready(()),
+            Poll::Ready(()) => Poll::Ready(F::Output::default()),
             Poll::Pending => this.work.poll(cx),
         }
     }

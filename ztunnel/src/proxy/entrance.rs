@@ -45,8 +45,17 @@ impl Entrance {
         capture::socket::listen_at(netns, address, options)
     }
 
-    /// What its connections are like.
-    pub(super) fn accepted(self, tcp: &Tcp) -> Accepted {
+    /// Gives a listener what its connections inherit.
+    pub(super) fn set_up(self, listener: &TcpListener, tcp: &Tcp) -> io::Result<()> {
+        match self {
+            Self::Outbound | Self::Socks5 => tcp.application.apply(listener)?,
+            Self::Hbone => tcp.tunnel.apply(listener)?,
+            Self::Plaintext => {}
+        }
+        capture::socket::set_accepted(listener, self.accepted(tcp))
+    }
+
+    fn accepted(self, tcp: &Tcp) -> Accepted {
         Accepted {
             keepalive: tcp.keepalive.map(keepalive),
             user_timeout: tcp.user_timeout,

@@ -145,13 +145,13 @@ impl PodProxy {
     fn log_decision(&self, facts: &InboundFacts, decision: &Decision) {
         let identity = facts.identity.as_ref().map(spiffe::SpiffeId::as_str);
         let claimed = facts.claimed.as_ref().map(spiffe::SpiffeId::as_str);
-        let (src, dst, words) = (facts.source_ip, facts.destination, words(decision));
+        let (src, dst) = (facts.source_ip, facts.destination);
         match self.shared.settings.decisions {
             DecisionLog::Info => {
-                info!(%src, %dst, identity, claimed, decision = &*words, "policy decision")
+                info!(%src, %dst, identity, claimed, decision = &*words(decision), "policy decision")
             }
             DecisionLog::Debug => {
-                debug!(%src, %dst, identity, claimed, decision = &*words, "policy decision")
+                debug!(%src, %dst, identity, claimed, decision = &*words(decision), "policy decision")
             }
         }
     }

@@ -268,7 +268,7 @@ impl Proxies {
         // All are told before the first tunnel breaks, so that both ends on this node know why.
         for pod in &pods {
             pod.stop_accepting();
-            pod.cut.cancel();
+            pod.tell_of_cut();
         }
         for pod in &pods {
             pod.cut_open();

@@ -5,7 +5,9 @@
 //! forbids is told under target `denied` where the access log is off: nobody shall be kept out without a trace.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
+use hbone::wire::Authority;
 use spiffe::SpiffeId;
 use tracing::Level;
 
@@ -17,7 +19,7 @@ pub(super) struct Ends<'a> {
     pub(super) labels: &'a Labels,
     pub(super) source: SocketAddr,
     pub(super) destination: SocketAddr,
-    pub(super) authority: Option<&'a str>,
+    pub(super) authority: Option<&'a Authority>,
 }
 
 impl<'a> Ends<'a> {
@@ -67,43 +69,38 @@ macro_rules! access_line {
 }
 
 impl Record {
-    fn ends(&self) -> Ends<'_> {
-        Ends {
-            labels: &self.labels,
-            source: self.source,
-            destination: self.destination,
-            authority: self.authority.as_deref(),
-        }
-    }
-
     pub(super) fn log_opened(&self) {
         access_line!(&self.ends(), Level::DEBUG, "connection opened");
     }
 
     pub(super) fn log_complete(&self, failure: Option<&Failure>) {
-        let ends = self.ends();
         let (sent, received) = (self.meter.sent(), self.meter.received());
-        let duration = format!("{}ms", self.opened_at.elapsed().as_millis());
+        let took = self.opened_at.elapsed();
         let attempts = (self.attempts > 1).then_some(self.attempts);
         let error = failure.map(Failure::to_string);
         macro_rules! complete {
-            ($level:expr) => {
+            ($ends:expr, $level:expr) => {
                 access_line!(
-                    &ends,
+                    $ends,
                     $level,
                     "connection complete",
                     bytes_sent = sent,
                     bytes_recv = received,
-                    duration = duration.as_str(),
+                    duration = format!("{}ms", took.as_millis()),
                     attempts = attempts,
                     error = error.as_deref(),
                 )
             };
         }
         let Some(failure) = failure else {
-            return complete!(Level::INFO);
+            if tracing::enabled!(target: "access", Level::INFO) {
+                let (course, port) = (Arc::clone(&self.course), self.source_port);
+                ops::logging::later(move || complete!(&course.ends(port), Level::INFO));
+            }
+            return;
         };
-        complete!(Level::ERROR);
+        let ends = self.ends();
+        complete!(&ends, Level::ERROR);
         if !tracing::enabled!(target: "access", Level::ERROR) {
             denied(&ends, failure);
         }

@@ -34,7 +34,7 @@ fn opening(reporter: Reporter) -> Opening {
         },
         source: SocketAddr::from(([10, 0, 0, 1], 1234)),
         destination: SocketAddr::from(([10, 0, 0, 2], 15008)),
-        authority: Some("10.0.0.2:8080".into()),
+        authority: "10.0.0.2:8080".parse().ok(),
     }
 }
 

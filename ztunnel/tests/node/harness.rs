@@ -279,6 +279,16 @@ impl Node {
         prlimit(pid, Resource::Nofile, limit).unwrap();
     }
 
+    /// Resident KiB that have no file behind them.
+    pub(crate) fn memory(&self) -> u64 {
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
+        let mut words = status
+            .split_whitespace()
+            .skip_while(|word| *word != "RssAnon:");
+        words.nth(1).unwrap().parse().unwrap()
+    }
+
     pub(crate) fn terminate(&self) {
         let process = Pid::from_raw(self.process.id().try_into().unwrap());
         kill(process, Signal::SIGTERM).unwrap();

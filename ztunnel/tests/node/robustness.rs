@@ -187,3 +187,46 @@ async fn a_second_signal_does_not_wait() {
         "waited for the deadline"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crowd_takes_little_memory_and_gives_it_back() {
+    const CROWD: u64 = 3000;
+    ops::serve::raise_descriptor_limit();
+    let settings = [
+        ("MAX_CONNECTIONS_PER_POD", "4000"),
+        ("RUST_LOG", "warn"),
+        ("ZTUNNEL_WORKER_THREADS", "2"),
+    ];
+    let (node, _agent) = Node::start_with_settings(&settings).await;
+    let open = || {
+        let mut socket = node.connect().unwrap();
+        echoes(&mut socket, b"x").unwrap();
+        socket
+    };
+    let _first = open();
+    let (memory, descriptors) = (node.memory(), node.descriptors());
+    let crowd: Vec<_> = (0..CROWD).map(|_| open()).collect();
+    // Both sides are in this one process.
+    node.eventually("less than 1.5 KiB for each side", |node| {
+        node.memory() < memory + 3 * CROWD
+    })
+    .await;
+    let halfway = memory.midpoint(node.memory());
+    drop(crowd);
+    node.eventually("a few tunnels are left, and no socket in stock", |node| {
+        node.descriptors() <= descriptors + 6
+    })
+    .await;
+    node.eventually("most of the memory is back", |node| node.memory() < halfway)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_congestion_control_that_the_kernel_lacks_is_named_at_the_start() {
+    let node = Node::start_without_pods(vec![]).await;
+    let mut other = node.start_successor("other", &[("TUNNEL_CONGESTION_CONTROL", "wishful")]);
+    assert!(!other.exited().await.success());
+    other
+        .logged("TUNNEL_CONGESTION_CONTROL: the kernel refuses \"wishful\"")
+        .await;
+}

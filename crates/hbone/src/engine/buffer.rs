@@ -39,6 +39,11 @@ pub(super) fn give_back(buffer: Vec<u8>) {
     });
 }
 
+/// Frees the buffers that this thread keeps for its next burst. Call it now and then: a busy thread has new ones at once.
+pub fn free_spare_buffers() {
+    SPARE.take();
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -58,5 +63,7 @@ mod tests {
         assert_eq!(borrow(1 << 20).len(), 1 << 20);
         give_back(vec![0; 1 << 20]);
         give_back(Vec::new());
+        free_spare_buffers();
+        SPARE.with_borrow(|spare| assert!(spare.iter().all(Vec::is_empty)));
     }
 }

@@ -16,12 +16,19 @@ use std::time::{Duration, Instant};
 const EASY: u32 = 256 * 1024;
 
 /// Beyond [`EASY`] an application must have taken so many times the window: more than the kernel may have taken for it.
-const PROOF: u64 = 8;
+const PROOF: u32 = 8;
+
+/// What an application's socket may hold unsent, once its stream has become bulk. The kernel's own bound is 4 MiB and more.
+const UNSENT: u32 = 1024 * 1024;
+
+/// What such a socket and the application's own take in although nobody reads. All beyond it is proof, byte for byte, so
+/// that a window doubles with each round trip as that of TCP does.
+const SWALLOWED: u32 = UNSENT + 512 * 1024;
 
 /// An application that has been behind for so long has stalled.
 const STALL: Duration = Duration::from_millis(250);
 
-/// Half a window must have been taken within two round trips, or this, for the window to grow.
+/// What is credited at once must have been taken within two round trips, or this, for the window to grow.
 const BRISK: Duration = Duration::from_millis(20);
 
 /// What all windows of the process have above their first sizes.
@@ -78,12 +85,15 @@ pub(super) struct Window {
     /// What has come and was not taken, padding included.
     untaken: u32,
     size: u32,
-    /// All that the application has taken.
-    taken: u64,
-    /// When credit was last given.
-    credited: Instant,
-    /// Since when the application is behind.
-    behind: Option<Instant>,
+    /// What it has taken of the budgets: its growth, or after a stall what is still out of that.
+    charged: u32,
+    /// What the application has taken since it last stalled.
+    proof: u32,
+    /// Since when the application is behind; else when credit was last given.
+    since: Instant,
+    behind: bool,
+    /// Its bytes go to a socket that holds no more than [`UNSENT`].
+    shallow: bool,
 }
 
 impl Window {
@@ -92,9 +102,18 @@ impl Window {
             granted: first,
             untaken: 0,
             size: first,
-            taken: 0,
-            credited: now,
-            behind: None,
+            charged: 0,
+            proof: 0,
+            since: now,
+            behind: false,
+            shallow: false,
+        }
+    }
+
+    /// Once the window has grown, has `bound` limit what the application's socket holds unsent; it says whether it did.
+    pub(super) fn bound_socket(&mut self, bound: impl FnOnce(u32) -> bool) {
+        if self.charged > 0 && !self.shallow {
+            self.shallow = bound(UNSENT);
         }
     }
 
@@ -120,22 +139,28 @@ impl Window {
         limits: &WindowLimits,
         grown: &mut Grown,
     ) -> Option<u32> {
-        self.taken += count as u64;
+        self.proof = self.proof.saturating_add(count as u32);
         self.untaken = self.untaken.saturating_sub(count as u32);
-        if held == 0 {
-            self.behind = None;
-        } else if now.duration_since(*self.behind.get_or_insert(now)) > STALL {
-            self.shrink(limits, grown);
+        let waited = now.duration_since(self.since);
+        if self.behind && waited > STALL {
+            (self.size, self.proof) = (limits.first, 0);
         }
-        let out = self.granted.saturating_add(held as u32);
-        if out > self.size / 2 {
+        match held {
+            0 => self.behind = false,
+            _ => self.stalls(now),
+        }
+        let out = self.granted.saturating_add(self.untaken);
+        self.discharge(self.size.max(out).saturating_sub(limits.first), grown);
+        // What waits to be credited is missing in flight, which over a long link is missing in speed.
+        if out > self.size - (self.size / 2).min(EASY) {
             return None;
         }
-        let brisk = now.duration_since(self.credited) <= BRISK.max(round_trip * 2);
-        if held == 0 && brisk {
-            self.grow(limits, grown);
+        if !self.behind {
+            self.since = now;
+            if waited <= BRISK.max(round_trip * 2) {
+                self.grow(limits, grown);
+            }
         }
-        self.credited = now;
         self.credit(out)
     }
 
@@ -157,30 +182,33 @@ impl Window {
 
     /// The application has no room for what came.
     pub(super) fn stalls(&mut self, now: Instant) {
-        self.behind.get_or_insert(now);
+        if !std::mem::replace(&mut self.behind, true) {
+            self.since = now;
+        }
     }
 
     /// The stream is over: what it had above its first window may serve others.
-    pub(super) fn close(&mut self, limits: &WindowLimits, grown: &mut Grown) {
-        self.shrink(limits, grown);
+    pub(super) fn close(&mut self, grown: &mut Grown) {
+        self.discharge(0, grown);
     }
 
     fn grow(&mut self, limits: &WindowLimits, grown: &mut Grown) {
-        let proven = u32::try_from(self.taken / PROOF).unwrap_or(u32::MAX);
-        let wanted = self
-            .size
-            .saturating_mul(2)
-            .min(limits.most)
-            .min(proven.max(EASY));
+        let mut proven = EASY.max(self.proof / PROOF);
+        if self.shallow {
+            proven = proven.max(self.proof.saturating_sub(SWALLOWED));
+        }
+        let wanted = self.size.saturating_mul(2).min(limits.most).min(proven);
         if wanted > self.size && grown.take(wanted - self.size, limits) {
+            self.charged += wanted - self.size;
             self.size = wanted;
         }
     }
 
-    fn shrink(&mut self, limits: &WindowLimits, grown: &mut Grown) {
-        if self.size > limits.first {
-            grown.give_back(self.size - limits.first);
-            self.size = limits.first;
+    /// Gives the budgets back all but `needed`.
+    fn discharge(&mut self, needed: u32, grown: &mut Grown) {
+        if self.charged > needed {
+            grown.give_back(self.charged - needed);
+            self.charged = needed;
         }
     }
 }
@@ -219,7 +247,7 @@ mod tests {
         pass(&mut window, 64 << 20, now, &mut grown);
         assert_eq!(window.size, 4096 * KIB);
         assert_eq!(grown.0, 4032 * 1024);
-        window.close(&limits(), &mut grown);
+        window.close(&mut grown);
         assert_eq!(grown.0, 0);
     }
 
@@ -248,8 +276,31 @@ mod tests {
             held -= 10_000.min(held);
             let credit = window.taken(10_000, held, now, Duration::ZERO, &limits(), &mut grown);
             assert!(credit.is_none() || held < 64 * 1024, "{held}");
+            assert!(grown.0 + 64 * 1024 >= held, "what is held counts: {held}");
         }
         assert_eq!((window.size, grown.0), (64 * KIB, 0));
+        // A socket that has room again takes much at once, however slow its reader.
+        window.taken(held, 0, now, Duration::ZERO, &limits(), &mut grown);
+        pass(&mut window, 1 << 20, now, &mut grown);
+        assert_eq!(window.size, EASY, "what it proved before counts no more");
+    }
+
+    #[test]
+    fn behind_a_shallow_socket_a_window_is_wide_open_after_a_few_round_trips() {
+        let (mut now, mut grown) = (Instant::now(), Grown::default());
+        let round_trip = Duration::from_millis(40);
+        let mut window = Window::new(64 * KIB, now);
+        let mut sizes = Vec::new();
+        while window.size < limits().most {
+            now += round_trip;
+            for _ in 0..window.granted / KIB {
+                assert!(window.received(KIB));
+                window.taken(1024, 0, now, round_trip, &limits(), &mut grown);
+                window.bound_socket(|_| true);
+            }
+            sizes.push(window.size / KIB);
+            assert!(sizes.len() <= 16, "{sizes:?}");
+        }
     }
 
     #[test]

@@ -14,14 +14,17 @@ use http::{Request, Response};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 
-use super::outgoing::{LIMIT, Outgoing};
-use super::session::{Cut, Sending, Session, Slot};
+use super::outgoing::Outgoing;
+use super::session::{Cut, Receiving, Sending, Session, Slot};
 use crate::chunks::Chunks;
 use crate::error::{TunnelError, TunnelFault};
 use crate::meter::Meter;
 
 /// What one stream may queue at once when it is alone, and when there are many.
 const QUANTUM: std::ops::RangeInclusive<usize> = 16 * 1024..=256 * 1024;
+
+/// What all that wait in line queue together before the first is next again, as far as [`QUANTUM`] allows.
+const ROUND: usize = 2 * 1024 * 1024;
 
 /// Cloning shares it.
 #[derive(Clone)]
@@ -35,15 +38,15 @@ pub(crate) struct Core {
     /// No new stream is wanted: it ends with the last one.
     pub(super) retired: bool,
     pub(super) aborted: bool,
+    /// The end of a stream was queued since the last write.
+    pub(super) finished: bool,
     driver: Option<Waker>,
     /// Streams that have something to send and no room, in order.
     waiting: VecDeque<Slot>,
     /// Turns so far, the present one included.
-    turn: u64,
-    /// Streams that have queued something in this turn, and in the turn before: however often, since what one of them
-    /// may queue at once is to fall with their number, and not because it is alone and fast.
-    senders: usize,
-    senders_before: usize,
+    turn: u32,
+    /// How many waited when this turn began.
+    rivals: usize,
     /// Reads that gave bytes.
     pub(super) pulse: u64,
 }
@@ -51,19 +54,34 @@ pub(crate) struct Core {
 /// What is kept with a stream.
 #[derive(Default)]
 pub(crate) struct Attachment {
-    /// Bytes that wait for the application.
-    pub(super) held: Chunks,
+    /// Bytes that wait for the application. Boxed: for most streams none ever do.
+    pub(super) held: Option<Box<Chunks>>,
     /// Where bytes go as they come.
     pub(super) sink: Option<Sink>,
-    /// What broke `sink`.
-    pub(super) sink_fault: Option<io::Error>,
     /// Boxed: it is there for a moment, and its place for as long as the stream.
-    pub(super) answer: Option<Box<Response<()>>>,
+    pub(super) news: Option<Box<News>>,
     pub(super) receiver: Option<Waker>,
     pub(super) sender: Option<Waker>,
-    waits: bool,
+    line: Line,
     /// The turn in which it has last queued something.
-    sent_in: u64,
+    sent_in: u32,
+}
+
+/// What the driver has for a stream's user beside bytes.
+pub(super) enum News {
+    Answer(Box<Response<()>>),
+    /// Only after the answer was taken, since there is no sink before.
+    SinkBroke(io::Error),
+}
+
+/// Where a stream is in the line for room.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Line {
+    #[default]
+    Outside,
+    Waits,
+    /// It is its turn. Should others have taken the room meanwhile, it is still the first.
+    Called,
 }
 
 /// An application's socket that the tunnel writes to without waking anybody.
@@ -73,6 +91,11 @@ pub(super) struct Sink {
 }
 
 impl Attachment {
+    /// What waits for the application, if anything does.
+    pub(super) fn holds(&self) -> Option<&Chunks> {
+        self.held.as_deref().filter(|held| !held.is_empty())
+    }
+
     pub(super) fn wake(&mut self) {
         wake(&mut self.receiver);
         wake(&mut self.sender);
@@ -101,11 +124,11 @@ impl Link {
             fault: None,
             retired: false,
             aborted: false,
+            finished: false,
             driver: None,
             waiting: VecDeque::new(),
             turn: 1,
-            senders: 0,
-            senders_before: 0,
+            rivals: 0,
             pulse: 0,
         })))
     }
@@ -204,23 +227,41 @@ impl Core {
         self.fault.clone()
     }
 
+    /// Whether the peer has said all and listens no more (RFC 9113 §8.1): such a reset has cut nothing off.
+    pub(super) fn has_said_all(&mut self, slot: Slot) -> bool {
+        let entry = self.session.entry(slot);
+        entry.receiving() == Receiving::Ended && entry.cut() == Some(Cut::Peer { code: 0 })
+    }
+
     /// How much a stream may send now; the task is woken when there may be more.
     pub(super) fn poll_room(&mut self, slot: Slot, cx: &Context<'_>) -> Poll<usize> {
-        let out = self.out.room();
         let peer = self.session.send_room(slot);
-        let quantum =
-            (LIMIT / 2 / self.senders_before.max(1)).clamp(*QUANTUM.start(), *QUANTUM.end());
+        let room = self.out.room().min(peer).min(self.quantum());
         let user = &mut self.session.entry(slot).user;
-        match out.min(peer).min(quantum) {
-            0 => {
-                register(&mut user.sender, cx);
-                if peer > 0 && !std::mem::replace(&mut user.waits, true) {
-                    self.waiting.push_back(slot);
-                }
-                Poll::Pending
+        let is_next = match user.line {
+            Line::Called => true,
+            Line::Waits => false,
+            Line::Outside => {
+                self.waiting.is_empty() && (self.rivals <= 1 || user.sent_in != self.turn)
             }
-            room => Poll::Ready(room),
+        };
+        if room > 0 && is_next {
+            user.line = Line::Outside;
+            return Poll::Ready(room);
         }
+        register(&mut user.sender, cx);
+        if peer > 0 {
+            match std::mem::replace(&mut user.line, Line::Waits) {
+                Line::Outside => self.waiting.push_back(slot),
+                Line::Called => self.waiting.push_front(slot),
+                Line::Waits => {}
+            }
+        }
+        Poll::Pending
+    }
+
+    fn quantum(&self) -> usize {
+        (ROUND / self.rivals.max(1)).clamp(*QUANTUM.start(), *QUANTUM.end())
     }
 
     /// Queues what `read` gives, up to `most` bytes, and sees to it that it leaves.
@@ -232,10 +273,7 @@ impl Core {
     ) -> io::Result<usize> {
         let count = self.session.send(slot, most, &mut self.out, read)?;
         if count > 0 {
-            let sent_in = &mut self.session.entry(slot).user.sent_in;
-            if std::mem::replace(sent_in, self.turn) != self.turn {
-                self.senders += 1;
-            }
+            self.session.entry(slot).user.sent_in = self.turn;
             self.wake_driver();
         }
         Ok(count)
@@ -243,14 +281,20 @@ impl Core {
 
     pub(super) fn finish(&mut self, slot: Slot) {
         self.session.finish(slot, &mut self.out);
+        self.finished = true;
         self.wake_driver();
     }
 
     /// Bytes that the application has taken out of what is held.
     pub(super) fn taken(&mut self, slot: Slot, count: usize) {
         let user = &mut self.session.entry(slot).user;
-        user.held.advance(count);
-        let held = user.held.len();
+        let held = user.held.as_mut().map_or(0, |held| {
+            held.advance(count);
+            held.len()
+        });
+        if held == 0 && user.sink.is_some() {
+            user.held = None;
+        }
         self.session
             .taken(slot, count, held, &mut self.out, Instant::now());
         if self.out.queued() > 0 {
@@ -260,23 +304,25 @@ impl Core {
 
     /// The socket has taken what was queued: those that wait for room are next, in order.
     pub(super) fn turn_ends(&mut self) {
-        self.turn += 1;
-        self.senders_before = std::mem::take(&mut self.senders);
-        let mut room = self.out.room();
-        while room > 0
-            && let Some(slot) = self.waiting.pop_front()
-        {
-            room = room.saturating_sub(*QUANTUM.end() / 2);
+        self.turn = self.turn.wrapping_add(1);
+        self.rivals = self.waiting.len();
+        // Only to a whole quantum: whoever always got what is left over would fall behind.
+        let called = (self.out.room() / self.quantum()).min(self.rivals);
+        for slot in self.waiting.drain(..called) {
             let user = &mut self.session.entry(slot).user;
-            user.waits = false;
+            user.line = Line::Called;
             wake(&mut user.sender);
+        }
+        // Those may find that they have nothing to send, and then nobody would call the next.
+        if called > 0 && !self.waiting.is_empty() {
+            self.wake_driver();
         }
     }
 
     /// Lets go of a stream, cutting it with `code` if it is not over.
     pub(super) fn release(&mut self, slot: Slot, code: u32) {
         self.session.reset(slot, code, &mut self.out);
-        if self.session.entry(slot).user.waits {
+        if self.session.entry(slot).user.line == Line::Waits {
             self.waiting.retain(|waiting| *waiting != slot);
         }
         self.session.release(slot);

@@ -163,13 +163,12 @@ impl Outgoing {
 
     /// The end of a turn: what is open is sealed, so that all of [`Self::unsent`] may leave.
     pub(super) fn finish_turn(&mut self) {
-        if self.open > 0 {
-            self.seal(self.open, ContentType::ApplicationData);
-            self.open = 0;
-        }
+        self.seal_open();
         if self.update_wanted {
             self.update_key();
         }
+        // A read that gave nothing has borrowed a buffer all the same.
+        self.advance(0);
     }
 
     /// Sealed bytes that the socket has not taken.
@@ -202,9 +201,9 @@ impl Outgoing {
         self.open = 0;
     }
 
-    /// A key that has sealed enough is replaced. Only between records.
+    /// A key that has sealed enough is replaced.
     fn update_key(&mut self) {
-        debug_assert_eq!(self.open, 0);
+        self.seal_open();
         self.update_wanted = false;
         self.make_room(KEY_UPDATE.len());
         self.write_at(0, &KEY_UPDATE);
@@ -213,7 +212,7 @@ impl Outgoing {
     }
 
     fn reserve(&mut self, plain: usize) {
-        if self.open == 0 && (self.update_wanted || self.sealer.sealed() >= self.records_per_key) {
+        if self.update_wanted || self.sealer.sealed() >= self.records_per_key {
             self.update_key();
         }
         self.make_room(plain);
@@ -252,6 +251,13 @@ impl Outgoing {
             self.buffer[start..start + length].copy_from_slice(&bytes[..length]);
             position += length;
             bytes = &bytes[length..];
+        }
+    }
+
+    fn seal_open(&mut self) {
+        if self.open > 0 {
+            self.seal(self.open, ContentType::ApplicationData);
+            self.open = 0;
         }
     }
 
@@ -397,6 +403,20 @@ mod tests {
         assert_eq!(blocked.unwrap_err().kind(), io::ErrorKind::WouldBlock);
         outgoing.finish_turn();
         assert_eq!((outgoing.queued(), outgoing.unsent().len()), (0, 0));
+        assert!(outgoing.buffer.is_empty(), "and keeps no buffer");
+    }
+
+    #[test]
+    fn keys_are_renewed_although_the_socket_never_takes_all() {
+        let mut outgoing = Outgoing::new(Sealer::new(secret()), 4);
+        for _ in 0..40 {
+            outgoing
+                .data(1, 10_000, 1 << 20, fill(&[7; 10_000]))
+                .unwrap();
+            assert!(outgoing.sealer.sealed() <= 4);
+        }
+        let (plain, _) = open(&mut outgoing, &mut Opener::new(secret()));
+        assert_eq!(payloads(&plain).0.len(), 400_000);
     }
 
     #[test]

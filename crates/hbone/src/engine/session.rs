@@ -100,9 +100,15 @@ pub(crate) enum Event {
     /// The peer will send no more on it.
     Ended { slot: Slot },
     /// A client wants a stream.
-    Request { slot: Slot, request: Request<()> },
+    Request {
+        slot: Slot,
+        request: Box<Request<()>>,
+    },
     /// The peer has answered.
-    Answer { slot: Slot, response: Response<()> },
+    Answer {
+        slot: Slot,
+        response: Box<Response<()>>,
+    },
     /// The stream is cut; [`Entry::cut`] says how.
     Cut { slot: Slot },
     /// The stream may send again.
@@ -354,7 +360,7 @@ impl<U> Session<U> {
             current.slot = None;
         }
         let mut entry = self.streams.remove(slot)?;
-        entry.window.close(&self.limits.windows, &mut self.grown);
+        entry.window.close(&mut self.grown);
         Some(entry.user)
     }
 

@@ -9,25 +9,30 @@ use std::io::{self, IoSlice, IoSliceMut, Read as _};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use http::{Request, Response};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-use super::link::{Core, Link, Sink, register};
+use super::link::{Core, Link, News, Sink, register};
 use super::session::{Receiving, Slot};
 use crate::chunks::SLICES;
+use crate::client;
 use crate::error::TunnelError;
 use crate::meter::{Meter, Way};
 use crate::relay::{End, Fault, Outcome, Progress, outcome};
-use crate::stop::Stop;
 use crate::stream::TunnelEnd;
 use crate::turn::{TURN, again};
 use crate::wire;
 
 /// What is read at once from an application that says little, and from one that is all bulk.
-const READ: std::ops::RangeInclusive<usize> = 16 * 1024..=256 * 1024;
+const READ: std::ops::RangeInclusive<u32> = 16 * 1024..=256 * 1024;
+
+/// How long an application may go on speaking to a peer that listens no more, once its socket has that peer's last byte.
+const LINGER: Duration = Duration::from_secs(5);
 
 /// An open stream. Dropping it before both ends were reached resets it; before it is answered, it is answered 503.
 pub(crate) struct OwnStream {
@@ -52,7 +57,7 @@ impl OwnStream {
         poll_fn(|cx| {
             let core = &mut *self.link.lock();
             let user = &mut core.session.entry(self.slot).user;
-            if let Some(answer) = user.answer.take() {
+            if let Some(News::Answer(answer)) = user.news.take().map(|news| *news) {
                 return Poll::Ready(Ok(*answer));
             }
             register(&mut user.receiver, cx);
@@ -118,10 +123,10 @@ impl AsyncRead for OwnStream {
     ) -> Poll<io::Result<()>> {
         let core = &mut *self.link.lock();
         let user = &mut core.session.entry(self.slot).user;
-        if !user.held.is_empty() {
+        if let Some(held) = user.holds() {
             let mut count = 0;
             let mut pieces = [IoSlice::new(&[]); SLICES];
-            let filled = user.held.slices(&mut pieces);
+            let filled = held.slices(&mut pieces);
             for piece in &pieces[..filled] {
                 let part = piece.len().min(buffer.remaining());
                 buffer.put_slice(&piece[..part]);
@@ -178,44 +183,39 @@ impl AsyncWrite for OwnStream {
     }
 }
 
-/// Between a socket and a stream, as [`Stream::relay`](crate::Stream::relay) promises.
-pub(crate) fn relay(
-    stream: OwnStream,
-    socket: TcpStream,
-    meter: &Arc<Meter>,
-    stop: &Stop,
-) -> impl Future<Output = Outcome> + Send + use<> {
-    let mut relay = Relay::new(stream, socket, meter);
-    let stop = stop.clone();
-    async move {
-        let mut stopped = std::pin::pin!(stop.stopped());
-        let end = poll_fn(|cx| {
-            if let Poll::Ready(reason) = stopped.as_mut().poll(cx) {
-                return Poll::Ready(End::Stopped { reason });
-            }
-            relay.poll(cx)
-        })
-        .await;
-        if matches!(end, End::Finished) {
-            relay.in_order();
-        }
-        outcome(&relay.meter, end)
-    }
-}
-
-struct Relay {
+/// Between a socket and a stream, as [`Stream::carry`](crate::Stream::carry) promises.
+pub(crate) struct Relay {
     stream: OwnStream,
     socket: Arc<TcpStream>,
     meter: Arc<Meter>,
     progress: Progress,
-    size: usize,
-    /// Present while the socket is not being read: an abort must be seen all the same.
+    size: u32,
+    /// Present while the socket is not being read: an abort must be seen all the same. Of one that lingers, its time.
     watch: Option<Pin<Box<dyn Future<Output = io::Error> + Send>>>,
+    lingers: bool,
     in_order: bool,
+    _place: Option<client::Slot>,
+}
+
+impl Future for Relay {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+        let end = ready!(self.poll_end(cx));
+        if matches!(end, End::Finished) {
+            self.in_order();
+        }
+        Poll::Ready(outcome(&self.meter, end))
+    }
 }
 
 impl Relay {
-    fn new(stream: OwnStream, socket: TcpStream, meter: &Arc<Meter>) -> Self {
+    pub(crate) fn new(
+        stream: OwnStream,
+        place: Option<client::Slot>,
+        socket: TcpStream,
+        meter: &Arc<Meter>,
+    ) -> Self {
         // Closing with a linger time of zero sends RST instead of FIN. Set from the beginning, because the kernel closes
         // the sockets of a process that is killed, and a FIN would look like the end of all there was.
         let _ = socket.set_zero_linger();
@@ -234,7 +234,9 @@ impl Relay {
             progress: Progress::default(),
             size: *READ.start(),
             watch: None,
+            lingers: false,
             in_order: false,
+            _place: place,
         }
     }
 
@@ -244,12 +246,13 @@ impl Relay {
         let _ = SockRef::from(&*self.socket).set_linger(None);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<End> {
         let link = self.stream.link.clone();
         let core = &mut *link.lock();
         // Down first: when it finishes, up has to know in the same turn.
         let fault = match self.poll_down(core, cx) {
             Poll::Ready(fault) => Poll::Ready(fault),
+            Poll::Pending if core.has_said_all(self.stream.slot) => self.poll_unheard(cx),
             Poll::Pending => self.poll_up(core, cx),
         };
         if self.progress.is_done(Way::Sent) && self.progress.is_done(Way::Received) {
@@ -262,17 +265,18 @@ impl Relay {
     fn poll_down(&mut self, core: &mut Core, cx: &mut Context<'_>) -> Poll<Fault> {
         let slot = self.stream.slot;
         register(&mut core.session.entry(slot).user.receiver, cx);
-        if let Some(error) = core.session.entry(slot).user.sink_fault.take() {
+        let news = core.session.entry(slot).user.news.take();
+        if let Some(News::SinkBroke(error)) = news.map(|news| *news) {
             return Poll::Ready(Fault::near(error));
         }
-        while !core.session.entry(slot).user.held.is_empty() {
+        while let Some(held) = core.session.entry(slot).user.holds() {
             match self.socket.poll_write_ready(cx) {
                 Poll::Pending => break,
                 Poll::Ready(Err(error)) => return Poll::Ready(Fault::near(error)),
                 Poll::Ready(Ok(())) => {}
             }
             let mut pieces = [IoSlice::new(&[]); SLICES];
-            let count = core.session.entry(slot).user.held.slices(&mut pieces);
+            let count = held.slices(&mut pieces);
             match self.socket.try_write_vectored(&pieces[..count]) {
                 Ok(written) => {
                     self.meter.add(Way::Received, written);
@@ -282,20 +286,48 @@ impl Relay {
                 Err(error) => return Poll::Ready(Fault::near(error)),
             }
         }
-        if let Some(error) = core.broken(slot) {
+        let entry = core.session.entry(slot);
+        let (ended, delivered) = (
+            entry.receiving() == Receiving::Ended,
+            entry.user.holds().is_none(),
+        );
+        if !core.has_said_all(slot)
+            && let Some(error) = core.broken(slot)
+        {
             return Poll::Ready(Fault::far(error));
         }
-        let entry = core.session.entry(slot);
-        if entry.receiving() == Receiving::Ended
-            && entry.user.held.is_empty()
-            && !self.progress.is_done(Way::Received)
-        {
+        if ended && delivered && !self.progress.is_done(Way::Received) {
             match SockRef::from(&*self.socket).shutdown(std::net::Shutdown::Write) {
                 // A socket that is gone already needs no FIN; what broke it is seen where it is read.
                 Err(error) if error.kind() != io::ErrorKind::NotConnected => {
                     return Poll::Ready(Fault::near(error));
                 }
                 _ => self.progress.done(Way::Received),
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Drops what the application says to a peer that listens no more. Said to a closed socket, it would be answered by a
+    /// reset, and that would take along what the kernel has not delivered yet.
+    fn poll_unheard(&mut self, cx: &mut Context<'_>) -> Poll<Fault> {
+        if self.progress.is_done(Way::Received) {
+            if !std::mem::replace(&mut self.lingers, true) {
+                let over = tokio::time::sleep(LINGER).map(|()| io::ErrorKind::TimedOut.into());
+                self.watch = Some(Box::pin(over));
+            }
+            if self.poll_watch(cx).is_ready() {
+                self.progress.done(Way::Sent);
+            }
+        }
+        while !self.progress.is_done(Way::Sent) {
+            let readable = ready!(self.socket.poll_read_ready(cx));
+            match readable.and_then(|()| self.socket.try_read(&mut [0; 4096])) {
+                Ok(0) => self.progress.done(Way::Sent),
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
+                    return Poll::Ready(Fault::near(error));
+                }
+                _ => {}
             }
         }
         Poll::Pending
@@ -318,7 +350,7 @@ impl Relay {
             let mut emptied = false;
             let read =
                 |places: &mut [IoSliceMut<'_>]| read_some(&self.socket, places, &mut emptied);
-            match core.send(slot, room.min(self.size), read) {
+            match core.send(slot, room.min(self.size as usize), read) {
                 Ok(0) => {
                     core.finish(slot);
                     self.progress.done(Way::Sent);
@@ -336,6 +368,9 @@ impl Relay {
                 Err(error) => return Poll::Ready(Fault::near(error)),
             }
         }
+        if self.progress.is_done(Way::Received) {
+            return Poll::Pending;
+        }
         self.poll_watch(cx)
     }
 
@@ -343,7 +378,7 @@ impl Relay {
     fn resize(&mut self, count: usize, emptied: bool) {
         if !emptied {
             self.size = (self.size * 2).min(*READ.end());
-        } else if count < self.size / 4 {
+        } else if count < self.size as usize / 4 {
             self.size = (self.size / 2).max(*READ.start());
         }
     }

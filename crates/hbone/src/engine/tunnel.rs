@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::Request;
 use identity::Standing;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
@@ -26,7 +27,7 @@ use tokio::time::{Sleep, sleep};
 use super::flow::WindowLimits;
 use super::handshake::Secured;
 use super::intake::{Intake, Opened};
-use super::link::{Core, Link, wake};
+use super::link::{Core, Link, News, wake};
 use super::outgoing::Outgoing;
 use super::record::{Opener, RecordError, Sealer};
 use super::secrets::Secrets;
@@ -66,6 +67,8 @@ pub(crate) struct Driver<T> {
     requests: VecDeque<(Slot, Box<Request<()>>)>,
     /// The last turn left something for the next.
     tired: bool,
+    /// It has left its write, too.
+    put_off: bool,
     keepalive: Keepalive,
     standing: Standing,
     farewell: Farewell,
@@ -122,6 +125,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
             events: Vec::new(),
             requests: VecDeque::new(),
             tired: false,
+            put_off: false,
             keepalive: Keepalive::new(config),
             standing,
             farewell,
@@ -171,6 +175,13 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
             return Err(Some(error));
         }
         let read = self.read(core, cx);
+        // Who ends a connection often opens the next in the same breath, and a packet costs more than all else here: what
+        // has arrived already has its turn first, once. Nothing is waited for.
+        self.put_off = std::mem::take(&mut core.finished) && !self.put_off && read.is_ok();
+        if self.put_off {
+            self.tired = true;
+            return Ok(());
+        }
         if let Err(error) = self.write(core, cx) {
             return Err(Some(error.into()));
         }
@@ -285,6 +296,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
 
     /// Hands out what has happened, bytes of one stream that follow each other in one write.
     fn deliver(&mut self, core: &mut Core) {
+        if self.events.is_empty() {
+            return;
+        }
         let mut events = std::mem::take(&mut self.events);
         let mut rest = events.drain(..).peekable();
         while let Some(event) = rest.next() {
@@ -305,12 +319,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
                     give(core, slot, &pieces[..count], total);
                 }
                 Event::Ended { slot } => wake(&mut core.session.entry(slot).user.receiver),
-                Event::Request { slot, request } => {
-                    self.requests.push_back((slot, Box::new(request)))
-                }
+                Event::Request { slot, request } => self.requests.push_back((slot, request)),
                 Event::Answer { slot, response } => {
                     let user = &mut core.session.entry(slot).user;
-                    user.answer = Some(Box::new(response));
+                    user.news = Some(Box::new(News::Answer(response)));
                     wake(&mut user.receiver);
                 }
                 Event::Cut { slot } => core.session.entry(slot).user.wake(),
@@ -445,35 +457,37 @@ fn give(core: &mut Core, slot: Slot, pieces: &[IoSlice<'_>], total: usize) {
     let entry = core.session.entry(slot);
     let user = &mut entry.user;
     let mut taken = 0;
-    if user.held.is_empty()
+    if user.holds().is_none()
         && let Some(sink) = &user.sink
     {
         match write_pieces(&sink.socket, pieces) {
             Ok(count) => {
                 taken = count;
                 sink.meter.add(Way::Received, count);
+                let socket = SockRef::from(&*sink.socket);
+                entry
+                    .window
+                    .bound_socket(|unsent| socket.set_tcp_notsent_lowat(unsent).is_ok());
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
-                user.sink_fault = Some(error);
+                user.news = Some(Box::new(News::SinkBroke(error)));
                 user.sink = None;
                 wake(&mut user.receiver);
                 return;
             }
         }
     }
-    let mut skip = taken;
-    for piece in pieces {
-        let skipped = skip.min(piece.len());
-        skip -= skipped;
-        if skipped < piece.len() {
-            user.held.push(Bytes::copy_from_slice(&piece[skipped..]));
-        }
-    }
     if taken < total {
-        user.held.settle();
+        let held = user.held.get_or_insert_default();
+        let mut skip = taken;
+        for piece in pieces {
+            let skipped = skip.min(piece.len());
+            skip -= skipped;
+            held.push(Bytes::copy_from_slice(&piece[skipped..]));
+        }
         wake(&mut user.receiver);
-        entry.stalls(Instant::now());
+        entry.window.stalls(Instant::now());
     }
     if taken > 0 {
         let held = total - taken;

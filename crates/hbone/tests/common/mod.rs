@@ -22,6 +22,7 @@ use http::StatusCode;
 use identity::testing::TestAuthority;
 use identity::{FixedCertificates, WorkloadCertificate};
 use spiffe::SpiffeId;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -80,7 +81,7 @@ impl Loopback {
 }
 
 impl Dial for Loopback {
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<TcpStream>> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
         self.dials.fetch_add(1, Ordering::SeqCst);
         let to = self.instead.lock().unwrap().unwrap_or(to);
         Box::pin(TcpStream::connect(to))
@@ -341,4 +342,65 @@ pub async fn echo() -> SocketAddr {
         }
     });
     address
+}
+
+/// Bytes in which none can be missing or misplaced unnoticed.
+pub fn pattern(seed: u8, length: usize) -> Vec<u8> {
+    let mut state = u32::from(seed) + 1;
+    (0..length)
+        .map(|_| {
+            state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            (state >> 24) as u8
+        })
+        .collect()
+}
+
+/// Sends so much to an echo, and hears all of it again.
+pub async fn hear_again(connection: impl AsyncRead + AsyncWrite, length: usize) {
+    let (mut read, mut write) = tokio::io::split(connection);
+    let (said, mut heard) = (pattern(length as u8, length), vec![0; length]);
+    soon(async { tokio::try_join!(write.write_all(&said), read.read_exact(&mut heard)) })
+        .await
+        .unwrap();
+    assert!(said == heard, "{length} bytes came back changed");
+}
+
+/// hyper as the peer, over a connection that is secured already.
+pub mod by_hyper {
+    use hyper::{client, server, upgrade};
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+
+    use super::*;
+
+    /// Opens a tunnel and a stream in it.
+    pub async fn open(
+        secured: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        to: SocketAddr,
+    ) -> TokioIo<upgrade::Upgraded> {
+        let handshake = client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(secured));
+        let (mut send, connection) = soon(handshake).await.unwrap();
+        tokio::spawn(connection);
+        let request = raw::request(&to.to_string()).map(|()| String::new());
+        let answer = soon(send.send_request(request)).await.unwrap();
+        assert_eq!(answer.status(), StatusCode::OK);
+        TokioIo::new(upgrade::on(answer).await.unwrap())
+    }
+
+    /// Serves a tunnel in which every stream is an echo.
+    pub async fn echo(secured: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+        let service =
+            hyper::service::service_fn(|request: http::Request<hyper::body::Incoming>| async {
+                tokio::spawn(async {
+                    let stream = TokioIo::new(upgrade::on(request).await.unwrap());
+                    let (mut read, mut write) = tokio::io::split(stream);
+                    tokio::io::copy(&mut read, &mut write).await?;
+                    write.shutdown().await
+                });
+                io::Result::Ok(http::Response::new(String::new()))
+            });
+        let server = server::conn::http2::Builder::new(TokioExecutor::new());
+        let _ended = server
+            .serve_connection(TokioIo::new(secured), service)
+            .await;
+    }
 }

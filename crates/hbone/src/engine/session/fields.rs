@@ -104,6 +104,10 @@ impl Fields {
     }
 
     fn add(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
+        // RFC 9113 §8.2.1.
+        if value.trim_ascii().len() != value.len() {
+            return Err("a value that begins or ends with white space");
+        }
         if name.starts_with(b":") {
             if !self.headers.is_empty() {
                 return Err("a pseudo-header behind a header");

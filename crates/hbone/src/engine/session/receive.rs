@@ -360,6 +360,7 @@ impl<U: Default> Session<U> {
                     Receiving::Open
                 };
                 let slot = self.streams.insert(entry);
+                let request = Box::new(request);
                 events.push(Event::Request { slot, request });
                 if end_stream {
                     events.push(Event::Ended { slot });
@@ -424,6 +425,7 @@ impl<U: Default> Session<U> {
         if response.status().is_success() {
             entry.sending = Sending::Open;
         }
+        let response = Box::new(response);
         events.push(Event::Answer { slot, response });
         if end_stream {
             self.ended(slot, events);

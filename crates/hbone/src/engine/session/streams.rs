@@ -3,9 +3,11 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
-use std::time::Instant;
 
 use super::super::flow::Window;
+
+/// Places that are added at once, at least.
+const GROWTH: usize = 10;
 
 /// A stream's place; valid until its user releases it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,7 +52,7 @@ pub(crate) struct Entry<U> {
     pub(super) cut: Option<Cut>,
     /// What this side may still send; the peer's settings can make it negative.
     pub(super) send_window: i64,
-    pub(super) window: Window,
+    pub(in crate::engine) window: Window,
     pub(crate) user: U,
 }
 
@@ -77,11 +79,6 @@ impl<U> Entry<U> {
 
     pub(crate) fn cut(&self) -> Option<Cut> {
         self.cut
-    }
-
-    /// Notes that the application had no room for what came.
-    pub(crate) fn stalls(&mut self, now: Instant) {
-        self.window.stalls(now);
     }
 
     /// Whether it has ended both ways, or is cut.
@@ -135,6 +132,11 @@ impl<U> Streams<U> {
                 Slot(free)
             }
             None => {
+                if self.entries.len() == self.entries.capacity() {
+                    // Not doubled: a full tunnel would keep a quarter of its places for nobody.
+                    self.entries
+                        .reserve_exact(GROWTH.max(self.entries.len() / 10));
+                }
                 self.entries.push(Some(entry));
                 Slot((self.entries.len() - 1) as u32)
             }

@@ -386,6 +386,9 @@ fn malformed_requests_are_reset_and_long_ones_told_so() {
         &[(":method", "CONNECT"), ("connection", "close")],
         &[(":method", "CONNECT"), ("Upper", "case")],
         &[(":method", "CONNECT"), ("x", "line\nbreak")],
+        &[(":method", "CONNECT"), ("x", " before")],
+        &[(":method", "CONNECT"), ("x", "behind\t")],
+        &[(":method", "CONNECT"), ("te", "gzip")],
         &[(":method", "CONNECT"), (":status", "200")],
     ];
     for fields in cases {

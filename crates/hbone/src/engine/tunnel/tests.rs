@@ -2,14 +2,17 @@
 //! A peer that says a great deal at once has its turn, and no more than that, before others have theirs.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 
-use tokio::io::{AsyncWriteExt as _, DuplexStream};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
 use super::super::frame::{END_HEADERS, FrameHeader, Kind, PREFACE};
 use super::super::record::{CONTENT, ContentType, HEADER, TRAILER};
 use super::super::secrets::{Suite, TrafficSecret};
 use super::super::session::fields;
+use super::super::stream::OwnStream;
 use super::*;
+use crate::meter::Meter;
 
 /// Frames of the smallest kind that fill a record: as many as may be understood beyond a turn's end.
 const RECORD: u64 = (CONTENT / 9) as u64;
@@ -147,40 +150,59 @@ fn window(id: u32, more: u32) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_a_stream_may_queue_at_once_falls_with_the_number_of_senders_not_with_their_zeal() {
-    const PART: usize = 64 * 1024;
-    let frames = [window(0, 4 << 20), requests(2, |id| window(id, 2 << 20))].concat();
-    let (mut driver, _peer) = hearing(&frames).await;
+async fn streams_that_always_have_more_share_a_narrow_tunnel_evenly() {
+    const ALL: u64 = 32 << 20;
+    for count in [2, 4, 8, 50] {
+        let frames = [
+            window(0, 1 << 30),
+            requests(count, |id| window(id, 1 << 30)),
+        ]
+        .concat();
+        let (mut driver, mut peer) = hearing(&frames).await;
+        assert_eq!(turn(&mut driver).await, count as usize);
+        let link = driver.link.clone();
+        let slots: Vec<Slot> = link.lock().session.users().map(|(slot, _)| slot).collect();
+        let mut tasks = tokio::task::JoinSet::new();
+        let pour = |slot| {
+            let mut stream = OwnStream::new(link.clone(), slot, TunnelEnd::Server);
+            stream.respond(&http::Response::new(())).unwrap();
+            let meter = Arc::new(Meter::new());
+            let counted = Arc::clone(&meter);
+            tasks.spawn(async move {
+                let block = vec![0; 1 << 20];
+                while let Ok(count) = stream.write(&block).await {
+                    counted.add(Way::Sent, count);
+                }
+            });
+            meter
+        };
+        let meters: Vec<_> = slots.into_iter().map(pour).collect();
+        tasks.spawn(poll_fn(move |cx| driver.poll_next(cx).map(drop)));
+        let mut narrow = vec![0; 100_000];
+        for _ in 0..ALL / 100_000 {
+            peer.read_exact(&mut narrow).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+        let sent: Vec<_> = meters.iter().map(|meter| meter.sent()).collect();
+        let share = ALL / u64::from(count);
+        assert!(sent.iter().all(|sent| *sent >= share / 2), "{sent:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_end_of_a_stream_waits_one_turn_for_company_and_never_two() {
+    let (mut driver, _peer) = hearing(&requests(2, |_| Vec::new())).await;
     assert_eq!(turn(&mut driver).await, 2);
     let link = driver.link.clone();
-    let slots: Vec<Slot> = {
-        let mut core = link.lock();
-        core.session.users().map(|(slot, _)| slot).collect()
-    };
-    for slot in &slots {
-        let core = &mut *link.lock();
-        let answer = http::Response::new(());
-        core.session.respond(*slot, &answer, &mut core.out);
+    let slots: Vec<Slot> = link.lock().session.users().map(|(slot, _)| slot).collect();
+    let (mut streams, mut waits) = (Vec::new(), Vec::new());
+    for slot in slots {
+        let mut stream = OwnStream::new(link.clone(), slot, TunnelEnd::Server);
+        stream.respond(&http::Response::new(())).unwrap();
+        stream.shutdown().await.unwrap();
+        streams.push(stream);
+        turn(&mut driver).await;
+        waits.push(link.lock().out.queued() > 0);
     }
-    turn(&mut driver).await;
-    let send = |slot: Slot| {
-        let sent = link.lock().send(slot, PART, |places| {
-            Ok(places.iter().map(|place| place.len()).sum())
-        });
-        assert_eq!(sent.unwrap(), PART);
-    };
-    let room = |slot: Slot| {
-        poll_fn({
-            let link = link.clone();
-            move |cx| link.lock().poll_room(slot, cx)
-        })
-    };
-    for _ in 0..4 {
-        send(slots[0]);
-    }
-    turn(&mut driver).await;
-    assert_eq!(room(slots[0]).await, 4 * PART, "it was alone");
-    slots.iter().copied().for_each(send);
-    turn(&mut driver).await;
-    assert_eq!(room(slots[0]).await, 2 * PART, "there were two");
+    assert_eq!(waits, [true, false]);
 }
