@@ -179,6 +179,9 @@ impl Body for Upward {
             this.awaited = None;
         }
         let frame = ready!(this.poll_next(cx));
+        if let Some(Err(error)) = &frame {
+            this.count.break_off(of_client(error));
+        }
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
@@ -207,6 +210,19 @@ impl Body for Upward {
         }
         hint.set_lower(rest.lower() + ahead);
         hint
+    }
+}
+
+/// What it means that a client's body cannot be read.
+fn of_client(error: &hyper::Error) -> Failure {
+    use std::io::{self, ErrorKind};
+    let cause = std::error::Error::source(error).unwrap_or(error);
+    let words = format!("its body: {cause}").into();
+    match cause.downcast_ref().map(io::Error::kind) {
+        Some(ErrorKind::InvalidInput | ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
+            Failure::ClientHttp(words)
+        }
+        _ => Failure::ClientGone(words),
     }
 }
 
@@ -315,7 +331,12 @@ impl Body for Downward {
                 Poll::Ready(Some(Ok(frame)))
             }
             Some(Err(error)) => {
-                this.end(Err(Failure::Broken(error.to_string().into())));
+                let clients = this
+                    .exchange
+                    .as_ref()
+                    .and_then(|exchange| exchange.received().broken());
+                let failure = clients.unwrap_or_else(|| Failure::Broken(error.to_string().into()));
+                this.end(Err(failure));
                 Poll::Ready(Some(Err(error)))
             }
             None => {

@@ -61,7 +61,7 @@ impl Habits {
 /// Carries a connection to its end.
 pub async fn serve(conversation: Arc<Conversation>, incoming: Box<Incoming>) {
     match protocol(&conversation) {
-        Protocol::Tcp | Protocol::Tls => tcp::serve(&conversation, incoming).await,
+        Protocol::Tcp | Protocol::Tls => Box::pin(tcp::serve(&conversation, incoming)).await,
         Protocol::Http1 | Protocol::Http2 | Protocol::Grpc | Protocol::WebSocket => {
             if let Some(client) = accept(&conversation, *incoming) {
                 http::serve(conversation, client).await;
@@ -136,7 +136,13 @@ async fn find_out(conversation: Arc<Conversation>, mut client: Stream) {
             let heard = Heard { near, far };
             match tcp::may_carry(&conversation) {
                 Ok(decided) => {
-                    tcp::relay(&conversation, client, heard, (*upstream, decided)).await;
+                    Box::pin(tcp::relay(
+                        &conversation,
+                        client,
+                        heard,
+                        (*upstream, decided),
+                    ))
+                    .await;
                 }
                 Err(failure) => {
                     client.reset();

@@ -173,7 +173,8 @@ pub async fn serve_as(
 ) {
     let ended = match version {
         Version::Http1 => serve_http1(&conversation, first, client).await,
-        Version::Http2 => serve_http2(&conversation, first, client).await,
+        // Boxed: a crowd of HTTP/1 clients would each have room for it.
+        Version::Http2 => Box::pin(serve_http2(&conversation, first, client)).await,
     };
     match ended {
         // Answered by the library itself, before anything else saw it.

@@ -4,7 +4,10 @@
 //! Each begins with a byte of flags and four of its length (gRPC over HTTP/2, "Length-Prefixed-Message"), wherever the
 //! pieces of the body are cut.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::failure::Failure;
 
 /// What passed in one direction.
 #[derive(Debug, Default)]
@@ -52,6 +55,7 @@ pub struct Received {
     bytes: AtomicU64,
     messages: AtomicU64,
     is_grpc: bool,
+    broken: OnceLock<Box<Failure>>,
 }
 
 impl Received {
@@ -61,6 +65,7 @@ impl Received {
             bytes: AtomicU64::new(0),
             messages: AtomicU64::new(0),
             is_grpc,
+            broken: OnceLock::new(),
         }
     }
 
@@ -76,6 +81,16 @@ impl Received {
             messages.pass(piece);
             self.messages.store(messages.count(), Ordering::Relaxed);
         }
+    }
+
+    /// The body cannot be read on.
+    pub fn break_off(&self, why: Failure) {
+        self.broken.get_or_init(|| Box::new(why));
+    }
+
+    /// Why the client's body broke off, if it did: then whatever fails at the endpoint is not the endpoint's fault.
+    pub fn broken(&self) -> Option<Failure> {
+        self.broken.get().map(|why| Failure::clone(why))
     }
 
     /// All that passed.

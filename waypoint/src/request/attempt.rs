@@ -272,6 +272,12 @@ impl Attempts<'_> {
                     return Ok((answer, lease));
                 }
                 Err(unanswered) => {
+                    if let Some(failure) = exchange.received().broken() {
+                        return Err(Failed {
+                            failure,
+                            outcome: None,
+                        });
+                    }
                     let Unanswered { error, request } = *unanswered;
                     let unsent = request.map(|request| payload.give_back(request.into_body()));
                     let processed = unsent.is_none() && !was_refused(&error);

@@ -65,6 +65,7 @@ pub(super) async fn connection(
         let wanted = (&policy.connections, Some(version));
         let reaching = upstream::reach(waypoint, arrival, to, wanted, chosen);
         let held = (Arc::clone(observed), policy.connections, begun);
-        return place.fill(reaching, held).await;
+        // Boxed: few requests come here, and all would be as large.
+        return Box::pin(place.fill(reaching, held)).await;
     }
 }

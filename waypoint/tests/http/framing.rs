@@ -95,3 +95,30 @@ async fn trailers_that_are_announced_are_passed_both_ways() {
         assert_ne!(soon(stream.read_buf(&mut back)).await.unwrap(), 0);
     }
 }
+
+#[tokio::test]
+async fn a_body_that_breaks_off_is_the_clients_fault_and_not_the_endpoints() {
+    let mut world = World::new().await;
+    // It waits for the rest.
+    let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
+    let to = world.service("app", &[listener.local_addr().unwrap()]);
+    world.serve("app", Protocol::Http1, vec![]);
+    let post = async |rest: &str| {
+        let mut stream = world.connect(to).await;
+        let request = format!("POST / HTTP/1.1\r\nhost: a\r\n{rest}");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        (stream, soon(listener.accept()).await.unwrap())
+    };
+    let short = "content-length: 9\r\n\r\nabc";
+    for rest in ["transfer-encoding: chunked\r\n\r\nzz\r\n", short] {
+        let (mut stream, _endpoint) = post(rest).await;
+        stream.shutdown().await.unwrap();
+        let heard = heard(&mut stream).await;
+        assert!(heard.starts_with("HTTP/1.1 400"), "{rest:?}: {heard}");
+    }
+    let (mut stream, _endpoint) = post(short).await;
+    stream.reset();
+    world
+        .until_counted(&["istio_requests_total", "response_flags=\"DC\""])
+        .await;
+}
