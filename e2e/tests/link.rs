@@ -5,10 +5,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
+use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
+use std::process::Stdio;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use e2e::bench::data_path::load::{BULK, Done};
 use e2e::handle::{Lab, Link, Shared};
 use e2e::link::Terms;
 use e2e::load::{Line, Volume, now};
@@ -220,4 +223,65 @@ fn a_link_that_goes_dark_for_a_while_costs_no_connection() {
     );
     let dark = verdict.traffic.between(fault, light);
     assert!(dark.answered(Line::Talk) < 20, "the link was not dark");
+}
+
+/// Plain TCP with nobody in between is at least as fast as by way of two relays.
+#[test]
+fn bulk_is_about_as_fast_as_by_one_plain_connection() {
+    let mut turn = over("delay=1ms");
+    let lab = turn.lab;
+    let plain = "{apiVersion: v1, kind: Pod, metadata: {name: far, namespace: outside}, \
+                 spec: {nodeName: node-b, containers: [{name: app, image: culvert/app}]}}";
+    lab.apply(plain).unwrap();
+    lab.wait_ready("outside/far").unwrap();
+    // A pair that has no tunnel yet, so that it gets the same congestion control as the plain one.
+    let (meshed, plain) = (
+        ("shop/stranger", "strict/ledger"),
+        ("outside/legacy", "outside/far"),
+    );
+    let servers = [meshed.1, plain.1].map(|pod| {
+        let mut server = lab.tool(pod, &["bench-serve"]);
+        let mut server = server
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let said = BufReader::new(server.stdout.take().unwrap()).lines().next();
+        assert_eq!(said.unwrap().unwrap(), "ready");
+        server
+    });
+    let rate = |(from, to), streams, seconds| {
+        let to = lab.v4(to, BULK).unwrap().to_string();
+        let load = [
+            "bench-load",
+            "bulk-up",
+            &to,
+            "--connections",
+            streams,
+            "--seconds",
+            seconds,
+        ];
+        let done: Done = lab.answer(from, &load).unwrap();
+        done.units as f64 / done.seconds
+    };
+    // A new stream loses some ten round trips, once, while its reader proves to keep up: a long link needs a long look.
+    for (terms, seconds) in [
+        ("delay=20ms", "12"),
+        ("delay=1ms,mtu=1400", "2"),
+        ("delay=1ms,loss=1%", "2"),
+    ] {
+        // So that the link is what limits, not the machine that plays it.
+        turn.change(&format!("{terms},rate=100mbit"));
+        for streams in ["1", "8"] {
+            // Which packets are lost is chance, and so is what else the machine does.
+            let ratios =
+                (0..10).map(|_| rate(meshed, streams, seconds) / rate(plain, "1", seconds));
+            let mut told =
+                ratios.inspect(|ratio| println!("{terms}, {streams} streams: {ratio:.2}"));
+            assert!(told.any(|ratio| ratio >= 0.9), "{terms}, {streams} streams");
+        }
+    }
+    for mut server in servers {
+        server.wait().unwrap();
+    }
 }

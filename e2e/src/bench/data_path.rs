@@ -2,8 +2,8 @@
 //! What the data path costs: the same work without any proxy, through ours, and through others, side by side in the lab.
 //!
 //! ```text
+//!  connections on which nothing happens ─► memory
 //!  for each round ─► for each work ─► for each contestant, in another order each time ─► rate, latency, processor time
-//!  then, connections on which nothing happens ─► memory
 //! ```
 //! Rates are compared within a round, so that what else the machine does falls on all alike.
 
@@ -16,6 +16,7 @@ pub mod results;
 pub mod works;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
@@ -26,6 +27,10 @@ use self::works::{WORKS, Work};
 use crate::binaries;
 use crate::cli::Output;
 use crate::environment::Environment;
+use crate::link::Terms;
+
+/// How long proxies are left alone before they are weighed.
+const SETTLING: Duration = Duration::from_secs(3);
 
 /// How to measure, and where to.
 #[derive(Debug, Clone, Args)]
@@ -42,11 +47,14 @@ pub struct Plan {
     /// Compare with this program as well, in ztunnel's place; may be given several times
     #[arg(long, value_name = "PROGRAM")]
     ztunnel: Vec<PathBuf>,
+    /// Between the nodes a link as for `e2e link`: delay=20ms,loss=1%,rate=100mbit,mtu=1400
+    #[arg(long, value_name = "TERMS")]
+    link: Option<Terms>,
     /// Leave Envoy out, even if $ENVOY names it or it is on the path
     #[arg(long)]
     no_envoy: bool,
-    /// Connections that are held for their memory, of one pod (a proxy takes a quarter of its descriptors of each); 0: none
-    #[arg(long, default_value_t = 2000)]
+    /// Connections that are held for their memory, of one pod; 0: none
+    #[arg(long, default_value_t = 10_000)]
     idle: usize,
     /// How to print what came of it
     #[arg(long, value_enum, default_value = "table")]
@@ -55,7 +63,7 @@ pub struct Plan {
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
     /// Measure nothing: read results from this file
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["save", "rounds", "works", "ztunnel"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["save", "rounds", "works", "ztunnel", "link"])]
     from: Option<PathBuf>,
     /// Put the table into this document, between its marks
     #[arg(long, value_name = "FILE")]
@@ -140,8 +148,21 @@ fn measure(plan: &Plan, environment: &Environment) -> Result<Results> {
         };
         runners.push(Runner::of_other(&grounds, number + 1, &name, program)?);
     }
+    let mut links = Vec::new();
+    if let Some(terms) = &plan.link {
+        for ground in &grounds {
+            links.push(ground.lab.link(terms)?);
+        }
+    }
     for runner in &runners {
         runner.warm(&grounds)?;
+    }
+    // Before the work, or what that has left would hide it.
+    let mut memory = Vec::new();
+    if plan.idle > 0 {
+        for runner in runners.iter().filter(|runner| runner.is_node_proxy()) {
+            memory.push(remember(runner, &grounds, plan.idle)?);
+        }
     }
     let mut samples = Vec::new();
     for round in 0..plan.rounds {
@@ -167,16 +188,11 @@ fn measure(plan: &Plan, environment: &Environment) -> Result<Results> {
             }
         }
     }
-    let mut memory = Vec::new();
-    if plan.idle > 0 {
-        for runner in runners.iter().filter(|runner| runner.is_node_proxy()) {
-            memory.push(remember(runner, &grounds, plan.idle)?);
-        }
-    }
     Ok(Results {
         machine: machine(&programs)?,
         rounds: plan.rounds,
         seconds: plan.seconds,
+        link: plan.link.as_ref().map(Terms::to_string),
         contestants: runners.iter().map(|runner| runner.about.clone()).collect(),
         samples,
         memory,
@@ -220,7 +236,11 @@ fn sample(
 }
 
 fn remember(runner: &Runner, grounds: &[Ground], connections: usize) -> Result<Memory> {
-    let memory = || grounds[runner.ground].memory();
+    #[expect(clippy::disallowed_methods, reason = "no runtime runs on this thread")]
+    let memory = || {
+        std::thread::sleep(SETTLING);
+        grounds[runner.ground].memory()
+    };
     let before = memory()?;
     let held = runner.hold(grounds, connections)?;
     let open = memory()?;
@@ -232,6 +252,7 @@ fn remember(runner: &Runner, grounds: &[Ground], connections: usize) -> Result<M
         connections: connections as u64,
         idle_mib: mib(before),
         open_mib: mib(open),
+        closed_mib: mib(memory()?),
         kib_per_connection_and_side: more / 1024.0 / connections as f64 / 2.0,
     })
 }

@@ -101,8 +101,8 @@ fn logged(trial: &Trial<'_>, is_it: &dyn Fn(&str) -> bool) {
 
 /// Drive clients away, which come back; a word of what they log.
 const ENDS: [(Act, &str); 3] = [
-    (Act::NoMessage, "failed to decode"),
-    (Act::CutMessage, "failed to decode"),
+    (Act::NoMessage, "cannot decode a response"),
+    (Act::CutMessage, "cannot decode a response"),
     (Act::Refusal, "go away"),
 ];
 

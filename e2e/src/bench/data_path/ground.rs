@@ -339,7 +339,9 @@ pub(in crate::bench) fn mesh() -> Result<String> {
         "the proxies' manifests have changed"
     );
     let ours = "    - {name: SAME_NODE_SHORTCUT, value: shortcut}\n";
-    Ok(MESH.replace(verbose, ours))
+    // For a crowd, however few descriptors the machine grants a program.
+    let room = "    - {name: MAX_CONNECTIONS_PER_POD, value: \"60000\"}\n";
+    Ok(MESH.replace(verbose, &[ours, room].concat()))
 }
 
 fn pods() -> String {

@@ -27,6 +27,9 @@ pub fn markdown(results: &Results) -> String {
         results.rounds,
         results.seconds,
     );
+    if let Some(link) = &results.link {
+        let _ = writeln!(text, "Between the nodes: `{link}`.\n");
+    }
     if machine.profile != "release" {
         text.push_str(
             "**Not of a release build: this shows how it is measured, and nothing about speed.**\n\n",
@@ -66,17 +69,18 @@ pub fn markdown(results: &Results) -> String {
     if !results.memory.is_empty() {
         let _ = writeln!(
             text,
-            "\n| idle connections | memory of both proxies before | with them | for each, on one side |\n|---|---|---|---|"
+            "\n| idle connections | memory of both proxies before | with them | 3 s after they closed | for each, on one side |\n|---|---|---|---|---|"
         );
     }
     for memory in &results.memory {
         let _ = writeln!(
             text,
-            "| {} × {} | {:.1} MiB | {:.1} MiB | {:.2} KiB |",
+            "| {} × {} | {:.1} MiB | {:.1} MiB | {:.1} MiB | {:.2} KiB |",
             memory.contestant,
             memory.connections,
             memory.idle_mib,
             memory.open_mib,
+            memory.closed_mib,
             memory.kib_per_connection_and_side,
         );
     }
@@ -101,7 +105,8 @@ fn amount(value: f64) -> String {
     match value {
         value if value >= 1000.0 => format!("{:.1}k", value / 1000.0),
         value if value >= 100.0 => format!("{value:.0}"),
-        value => format!("{value:.1}"),
+        value if value >= 1.0 => format!("{value:.1}"),
+        value => format!("{value:.3}"),
     }
 }
 

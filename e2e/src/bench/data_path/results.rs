@@ -15,6 +15,8 @@ pub struct Results {
     pub machine: Machine,
     pub rounds: usize,
     pub seconds: f64,
+    /// Between the nodes, where it was made worse.
+    pub link: Option<String>,
     /// In the order of the table, the one without a proxy first.
     pub contestants: Vec<Contestant>,
     pub samples: Vec<Sample>,
@@ -59,9 +61,10 @@ pub struct Sample {
 pub struct Memory {
     pub contestant: String,
     pub connections: u64,
-    /// Of both before, and with so many open.
+    /// Of both before, with so many open, and three seconds after they closed.
     pub idle_mib: f64,
     pub open_mib: f64,
+    pub closed_mib: f64,
     pub kib_per_connection_and_side: f64,
 }
 
@@ -152,6 +155,7 @@ pub(super) mod tests {
             },
             rounds: 3,
             seconds: 1.0,
+            link: None,
             contestants: vec![contestant(DIRECT), contestant("culvert")],
             samples,
             memory: vec![],

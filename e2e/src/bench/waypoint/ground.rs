@@ -51,7 +51,7 @@ impl Ground {
         envoy: Option<PathBuf>,
     ) -> Result<Self> {
         let manifests = tempfile::tempdir().context("a folder for manifests")?;
-        std::fs::write(manifests.path().join("mesh.yaml"), roomy(&mesh()?)?)?;
+        std::fs::write(manifests.path().join("mesh.yaml"), mesh()?)?;
         std::fs::write(manifests.path().join("bench.yaml"), objects())?;
         let start = Start {
             name: format!("bench-waypoint-{}", std::process::id()),
@@ -204,17 +204,6 @@ impl Ground {
         self.settle(&format!("v{}", routes - 1))?;
         self.settle("v0")
     }
-}
-
-/// Proxies of nodes that let a crowd in, however few descriptors the machine grants a program by itself.
-fn roomy(mesh: &str) -> Result<String> {
-    let shortcut = "    - {name: SAME_NODE_SHORTCUT, value: shortcut}\n";
-    ensure!(
-        mesh.contains(shortcut),
-        "the proxies' manifests have changed"
-    );
-    let room = "    - {name: MAX_CONNECTIONS_PER_POD, value: \"60000\"}\n";
-    Ok(mesh.replace(shortcut, room))
 }
 
 /// Where a contestant's service is.
