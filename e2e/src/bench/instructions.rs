@@ -109,7 +109,13 @@ pub fn run(plan: &Plan, environment: &Environment) -> Result<bool> {
     for (case, program, few, many) in CASES {
         let program = programs.get(program);
         let program = program.with_context(|| format!("cargo names no program for {case}"))?;
-        let (few_cost, many_cost) = (count(program, case, few)?, count(program, case, many)?);
+        // Maps draw their seeds anew in each run, and keys that collide only ever add.
+        let least = |times| {
+            (0..3).try_fold(u64::MAX, |least, _| {
+                count(program, case, times).map(|cost| cost.min(least))
+            })
+        };
+        let (few_cost, many_cost) = (least(few)?, least(many)?);
         let difference = many_cost.checked_sub(few_cost);
         let difference = difference.with_context(|| format!("{case}: more work took less"))?;
         counted.insert(case.to_owned(), difference / (many - few));
