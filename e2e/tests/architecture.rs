@@ -36,8 +36,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("proto", &[]),
 ];
 
-/// Uses everything, and nothing uses it.
-const LAB: &str = "e2e";
+/// They use everything, and nothing uses them.
+const TESTERS: &[&str] = &["e2e", "fuzz"];
 
 /// Crates that may name `dependency` directly; all others may not.
 const CONFINED: &[(&str, &[&str])] = &[("kube", &["cluster"])];
@@ -98,7 +98,7 @@ fn crates_use_only_what_the_picture_allows() {
         .collect();
     let mut wrong = Vec::new();
     for package in &packages {
-        if package.name == LAB {
+        if TESTERS.contains(&package.name.as_str()) {
             continue;
         }
         let Some(may_use) = allowed.get(package.name.as_str()) else {

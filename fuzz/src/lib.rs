@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the targets share: cutting the fuzzer's bytes into parts, and a peer that says them on a connection.
+#![cfg(feature = "libfuzzer")]
 
 use std::time::Duration;
 

@@ -7,9 +7,9 @@ use std::cell::LazyCell;
 use identity::{RevocationList, WorkloadCertificate};
 use libfuzzer_sys::fuzz_target;
 
-const KEY: &str = include_str!("../fixtures/key.pem");
-const CHAIN: &str = include_str!("../fixtures/chain.pem");
-const ROOTS: &str = include_str!("../fixtures/roots.pem");
+const KEY: &str = include_str!("../../fixtures/key.pem");
+const CHAIN: &str = include_str!("../../fixtures/chain.pem");
+const ROOTS: &str = include_str!("../../fixtures/roots.pem");
 
 fuzz_target!(|data: &[u8]| {
     thread_local! {

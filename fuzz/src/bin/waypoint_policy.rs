@@ -73,11 +73,7 @@ fn ask(settings: &Settings, identity: &SpiffeId, text: &str) {
     };
     let policies = settings.policies.iter();
     let decided = decide(policies.clone(), &access);
-    assert_eq!(
-        decided,
-        decide(policies.clone(), &access),
-        "the same twice"
-    );
+    assert_eq!(decided, decide(policies.clone(), &access), "the same twice");
     for server_name in [ServerName::Unseen, ServerName::Named(authority)] {
         let bytes = Access {
             request: None,

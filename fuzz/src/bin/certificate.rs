@@ -11,9 +11,9 @@ use libfuzzer_sys::fuzz_target;
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 /// A workload's, of a root whose key is gone.
-const KEY: &str = include_str!("../fixtures/key.pem");
-const CHAIN: &str = include_str!("../fixtures/chain.pem");
-const ROOTS: &str = include_str!("../fixtures/roots.pem");
+const KEY: &str = include_str!("../../fixtures/key.pem");
+const CHAIN: &str = include_str!("../../fixtures/chain.pem");
+const ROOTS: &str = include_str!("../../fixtures/roots.pem");
 
 fuzz_target!(|data: &[u8]| {
     thread_local! {

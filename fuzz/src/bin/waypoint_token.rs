@@ -11,7 +11,7 @@ use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 use waypoint::token::{TokenRule, authenticate};
 
-const KEYS: &str = include_str!("../fixtures/jwks.json");
+const KEYS: &str = include_str!("../../fixtures/jwks.json");
 const MOST_RULES: usize = 8;
 const NOW: i64 = 1_800_000_000;
 
@@ -53,14 +53,20 @@ fn ask(rules: &[TokenRule], text: &str) {
     let (mut head, ()) = request.into_parts();
     for line in lines.take(32) {
         let (name, value) = line.split_once(':').unwrap_or((line, ""));
-        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value.trim())) {
+        if let (Ok(name), Ok(value)) = (
+            name.parse::<HeaderName>(),
+            HeaderValue::from_str(value.trim()),
+        ) {
             head.headers.append(name, value);
         }
     }
     let judged = judge(rules, head.clone());
     assert_eq!(judged, judge(rules, head), "the same request, judged twice");
     if rules.iter().all(TokenRule::is_keyless) {
-        assert!(!matches!(judged.0, Ok(Some(_))), "no key, and a token is good");
+        assert!(
+            !matches!(judged.0, Ok(Some(_))),
+            "no key, and a token is good"
+        );
     }
 }
 

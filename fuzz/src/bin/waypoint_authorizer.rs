@@ -34,7 +34,12 @@ fuzz_target!(|data: &[u8]| {
                         headers.append(name, value);
                     }
                 }
-                answered(asking, status.unwrap_or(200), headers, body.to_owned().into());
+                answered(
+                    asking,
+                    status.unwrap_or(200),
+                    headers,
+                    body.to_owned().into(),
+                );
             }
             2 => {
                 let length = u32::try_from(part.len()).unwrap_or_default();

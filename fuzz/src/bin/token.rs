@@ -8,7 +8,7 @@ use istiod_lite::authenticate::claims::Expected;
 use istiod_lite::authenticate::fuzzing::{claims, token};
 use libfuzzer_sys::fuzz_target;
 
-const KEYS: &str = include_str!("../fixtures/jwks.json");
+const KEYS: &str = include_str!("../../fixtures/jwks.json");
 
 fuzz_target!(|data: &[u8]| {
     let Some((mode, data)) = data.split_first() else {
