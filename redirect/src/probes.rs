@@ -17,6 +17,7 @@ use std::path::Path;
 
 use aws_lc_rs::{hmac, rand};
 use capture::contract::{PROBE_SOURCE_V4, PROBE_SOURCE_V6};
+use zeroize::Zeroizing;
 
 use crate::rules::{Family, Tag};
 
@@ -73,14 +74,15 @@ impl Key {
     /// The key of the agent before this one, so that a restart changes no rule; a new one where there is none.
     pub fn kept_in(run_dir: &Path) -> io::Result<Self> {
         let path = run_dir.join(KEY_FILE);
-        if let Some(secret) = fs::read(&path).ok().and_then(|kept| kept.try_into().ok()) {
-            return Ok(Self::new(&secret));
+        let kept = Zeroizing::new(fs::read(&path).unwrap_or_default());
+        if let Ok(secret) = kept.as_slice().try_into() {
+            return Ok(Self::new(secret));
         }
-        let mut secret = [0; KEY_LENGTH];
-        rand::fill(&mut secret).map_err(|_| io::Error::other("no random numbers"))?;
+        let mut secret = Zeroizing::new([0; KEY_LENGTH]);
+        rand::fill(&mut *secret).map_err(|_| io::Error::other("no random numbers"))?;
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
-        options.open(path)?.write_all(&secret)?;
+        options.open(path)?.write_all(&*secret)?;
         Ok(Self::new(&secret))
     }
 
@@ -101,6 +103,17 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
+    use crate::rules::{Action, Match};
+
+    #[test]
+    fn what_is_printed_does_not_depend_on_the_secret() {
+        let printed = |secret| {
+            let key = Key::new(&[secret; KEY_LENGTH]);
+            let (test, write) = (Match::Syn(key.tag("a")), Action::Tag(key.tag("a")));
+            format!("{key:?} {test} {test:?} {write} {write:?}")
+        };
+        assert_eq!(printed(1), printed(2));
+    }
 
     #[test]
     fn a_tag_outlasts_the_agent_and_is_of_one_pod_on_one_node() {

@@ -76,8 +76,8 @@ pub enum Transport {
     Udp,
 }
 
-/// What a SYN may carry in two fields of its header that nobody reads there.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// What a SYN may carry in two fields of its header that nobody reads there. A secret: it is never printed.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Tag {
     pub acknowledgment: u32,
     pub urgent: u16,
@@ -89,6 +89,12 @@ impl Tag {
         acknowledgment: 0,
         urgent: 0,
     };
+}
+
+impl fmt::Debug for Tag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Self::NONE { "0" } else { "<secret>" })
+    }
 }
 
 /// One condition. An address implies its family, a port its transport.
@@ -262,8 +268,7 @@ impl fmt::Display for Match {
             Self::SocketOwner(uid) => write!(f, "meta skuid {uid}"),
             Self::Syn(tag) => write!(
                 f,
-                "tcp flags & (syn | ack) == syn tcp ackseq {} tcp urgptr {}",
-                tag.acknowledgment, tag.urgent
+                "tcp flags & (syn | ack) == syn tcp ackseq {tag:?} tcp urgptr {tag:?}"
             ),
         }
     }
@@ -289,11 +294,7 @@ impl fmt::Display for Action {
             Self::RestoreMark => f.write_str("meta mark set ct mark"),
             Self::Zone(zone) => write!(f, "ct zone set {zone}"),
             Self::OriginalZone(zone) => write!(f, "ct original zone set {zone}"),
-            Self::Tag(tag) => write!(
-                f,
-                "tcp ackseq set {} tcp urgptr set {}",
-                tag.acknowledgment, tag.urgent
-            ),
+            Self::Tag(tag) => write!(f, "tcp ackseq set {tag:?} tcp urgptr set {tag:?}"),
             Self::Snat(address) => write!(f, "snat {} to {address}", ip(Family::of(*address))),
         }
     }

@@ -115,11 +115,21 @@ pub fn cilium(settings: &Map, probes: Mode) -> Vec<Finding> {
             "Helm value cni.exclusive=false",
         ));
     }
-    if probes == Mode::Rewritten && is("enable-bpf-masquerade", "true") {
+    if is("enable-bpf-masquerade", "true") {
+        let (level, says) = match probes {
+            Mode::Rewritten => (
+                Level::Failure,
+                "its masquerading in eBPF rewrites the link-local address of kubelet probes, which then fail in captured pods",
+            ),
+            Mode::Tagged => (
+                Level::Warning,
+                "tagged kubelet probes are untried with its masquerading in eBPF: see that a captured pod stays ready under STRICT",
+            ),
+        };
         findings.push(Finding::bad(
             CHECK,
-            Level::Failure,
-            "its masquerading in eBPF rewrites the link-local address of kubelet probes, which then fail in captured pods",
+            level,
+            says,
             "Helm value bpf.masquerade=false",
         ));
     }

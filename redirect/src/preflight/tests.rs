@@ -46,7 +46,9 @@ fn each_setting_of_a_cni_that_hinders_is_named() {
         check(&judge::cilium(&settings(pairs), Mode::Rewritten), changes);
     }
     let masquerades = settings(&[("enable-bpf-masquerade", "true")]);
-    check(&judge::cilium(&masquerades, Mode::Tagged), &[]);
+    let levels =
+        [Mode::Rewritten, Mode::Tagged].map(|mode| judge::cilium(&masquerades, mode)[0].level);
+    assert_eq!(levels, [Level::Failure, Level::Warning]);
     let ebpf = judge::calico(&settings(&[("bpfEnabled", "true")]));
     assert_eq!(ebpf[0].level, Level::Warning);
     assert!(
