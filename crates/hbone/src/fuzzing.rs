@@ -11,7 +11,7 @@ use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 
-use crate::client::{self, Checkout};
+use crate::client::{Checkout, opening};
 use crate::config::Config;
 pub use crate::engine::fuzzing::{records, session};
 use crate::engine::tunnel::Farewell;
@@ -57,11 +57,11 @@ where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let config = Config::default();
-    let server = client::Peer {
+    let server = opening::Peer {
         identity: someone(),
         standing: Standing::unconditional(),
     };
-    let Ok(connected) = client::open(io, server, Farewell::Close, &config).await else {
+    let Ok(connected) = opening::open(io, server, Farewell::Close, &config).await else {
         return;
     };
     let driver = tokio::spawn(connected.driver);

@@ -17,7 +17,8 @@ use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::client::{self, Checkout, Connected, Dial, RequestError, TunnelInfo};
+use crate::client::opening::{self, Connected};
+use crate::client::{Checkout, Dial, RequestError, TunnelInfo};
 use crate::config::Config;
 use crate::engine::tunnel::Farewell;
 use crate::error::{BehindError, OpenError, TunnelError};
@@ -106,7 +107,7 @@ where
         pool_max_streams: 1,
         ..config.clone()
     };
-    let certificate = client::fetch(ends.source, certificates, &config).await?;
+    let certificate = opening::fetch(ends.source, certificates, &config).await?;
     let refused = |reason: String| BehindError::PeerIdentity {
         expected: Arc::clone(&ends.destination),
         reason: reason.into(),
@@ -118,7 +119,7 @@ where
             reason: error.to_string().into(),
         },
     })?;
-    let handshake = client::handshake(carrier, tls, &certificate, Farewell::Listen, &config);
+    let handshake = opening::handshake(carrier, tls, &certificate, Farewell::Listen, &config);
     let Connected { tunnel, driver } = timeout(config.handshake_timeout, handshake)
         .await
         .map_err(|_| behind(BehindError::HandshakeTimeout(config.handshake_timeout)))?

@@ -22,7 +22,7 @@ use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::client::{self, Checkout, Dial, Lease, RequestError, Tunnel, TunnelInfo};
+use crate::client::{Checkout, Dial, Lease, RequestError, Tunnel, TunnelInfo, opening};
 use crate::config::Config;
 use crate::error::{OpenError, TunnelError};
 use crate::stream::Stream;
@@ -298,7 +298,8 @@ impl Pool {
         making: &Making,
         dialling: impl Future<Output = io::Result<TcpStream>>,
     ) -> Result<Arc<Tunnel>, OpenError> {
-        let connecting = client::connect(&making.key, dialling, self.certificates(), self.config());
+        let connecting =
+            opening::connect(&making.key, dialling, self.certificates(), self.config());
         let connected = Box::pin(connecting)
             .await
             .inspect_err(|error| making.fail(error.clone()))?;
