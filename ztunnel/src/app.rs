@@ -39,7 +39,7 @@ use crate::node::node;
 use crate::on_demand::OnDemand;
 use crate::operators::Tables;
 use crate::otlp::{self, Finder};
-use crate::proxy::{Gate, LocalPods, Proxies, Settings, Shared};
+use crate::proxy::{Gate, LocalPods, NearEnds, Proxies, Settings, Shared};
 use crate::record::Recorder;
 use crate::roots;
 use crate::succession::{Carried, Succession};
@@ -115,6 +115,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         on_demand,
         gate: Gate::default(),
         local: LocalPods::default(),
+        near_ends: NearEnds::default(),
         settings: Settings {
             network: Arc::clone(&config.node.network),
             inpod: config.inpod.clone(),

@@ -11,6 +11,7 @@ mod connect;
 mod cutting;
 mod entrance;
 mod local_pods;
+mod near_ends;
 mod permission;
 mod proxies;
 pub mod stock;
@@ -47,6 +48,7 @@ pub use self::connect::{CONNECT_TIMEOUT, OtherEnd, SeenSource};
 use self::cutting::UntilCut;
 use self::entrance::Entrance;
 pub use self::local_pods::LocalPods;
+pub use self::near_ends::NearEnds;
 pub use self::proxies::{PodState, Proxies, Remaining};
 use crate::config::{Baggage, DecisionLog, InPod, SameNode, Socks5, Tcp};
 use crate::connections::{Connections, InboundFacts, Stopped};
@@ -88,6 +90,7 @@ pub struct Shared {
     pub gate: Gate,
     /// All that are served, to be found by each other.
     pub local: LocalPods,
+    pub near_ends: NearEnds,
     pub settings: Settings,
 }
 
@@ -292,7 +295,11 @@ impl PodProxy {
             Ok(taken) => taken,
             Err(error) => return debug!(%peer, %error, "connection ended before it was served"),
         };
-        let place = self.shared.workers.place(self.home, expected);
+        let near_end = (taken == Taken::Hbone).then(|| self.shared.near_ends.take(peer));
+        let place = match near_end.flatten() {
+            Some(near_end) => self.shared.workers.place_apart(self.home, near_end),
+            None => self.shared.workers.place(self.home, expected),
+        };
         let worker = place.worker;
         let moved = match worker == self.home {
             true => Ok(socket),

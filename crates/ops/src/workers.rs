@@ -147,6 +147,20 @@ impl Workers {
                 packed(home.0, self.workers.len(), is_busy, open)
             }
         };
+        self.take(index, expected)
+    }
+
+    /// Takes a place for the far end of a tunnel that `near` drives: on another worker, if there is one, so that one core
+    /// can seal while another opens.
+    pub fn place_apart(&self, home: WorkerId, near: WorkerId) -> Place {
+        let much = |index: usize| match index == near.0 {
+            true => usize::MAX,
+            false => self.workers[index].places.much.load(Ordering::Relaxed),
+        };
+        self.take(fewest(home.0, self.count(), much), Expected::Much)
+    }
+
+    fn take(&self, index: usize, expected: Expected) -> Place {
         let places = Arc::clone(&self.workers[index].places);
         places.all.fetch_add(1, Ordering::Relaxed);
         if expected == Expected::Much {
@@ -235,6 +249,16 @@ mod tests {
             .map(|_| workers.place(home, Expected::Little))
             .collect();
         assert!(small.iter().all(|place| place.worker == home));
+    }
+
+    #[test]
+    fn the_ends_of_a_tunnel_share_a_worker_only_where_there_is_no_other() {
+        for count in [1, 2, 4] {
+            let workers = Workers::start(count).expect("start");
+            let near = workers.assign_home();
+            let far: Vec<_> = (0..9).map(|_| workers.place_apart(near, near)).collect();
+            assert!(far.iter().all(|far| (far.worker == near) == (count == 1)));
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use hbone::wire::{Authority, ConnectRequest, Forwarded, TraceParent};
 use hbone::{BoxFuture, Dial, PoolKey, Stream};
 use mesh::{Endpoint, Service};
+use ops::workers::WorkerId;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 
@@ -276,12 +277,14 @@ impl Hop {
         let opened = match expected_behind {
             None => {
                 let pool = pod.pool(caller.worker);
-                let opened = pool.open(&key, &FromPod(pod), request).await;
+                let opened = pool.open(&key, &FromPod(pod, caller.worker), request).await;
                 opened.map(|(stream, _peer)| Upstream::Tunnel(stream).into())
             }
             Some(behind) => {
                 let behind = Arc::clone(behind);
-                let opened = gateway::open(caller, &key, &FromPod(pod), request, behind).await;
+                let opened =
+                    gateway::open(caller, &key, &FromPod(pod, caller.worker), request, behind)
+                        .await;
                 opened.map(|(stream, end)| Reached {
                     upstream: Upstream::Tunnel(stream),
                     proven: Some(end),
@@ -309,11 +312,11 @@ impl Hop {
 }
 
 /// Tunnels leave from inside the pod, so their source is the pod's own address without any binding.
-struct FromPod<'a>(&'a Arc<PodProxy>);
+struct FromPod<'a>(&'a Arc<PodProxy>, WorkerId);
 
 impl Dial for FromPod<'_> {
     fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
-        let pod = Arc::clone(self.0);
-        Box::pin(async move { pod.connect(to, OtherEnd::Tunnel).await })
+        let (pod, worker) = (Arc::clone(self.0), self.1);
+        Box::pin(async move { pod.connect(to, OtherEnd::Tunnel(worker)).await })
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use capture::Netns;
 use capture::socket::Connecting;
+use ops::workers::WorkerId;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -50,8 +51,8 @@ pub enum OtherEnd {
     /// The pod itself, from `source` where that is somebody else's address. The same kernel tells when it is gone, so
     /// that nobody probes it.
     Application { source: Option<IpAddr> },
-    /// The far end of a tunnel.
-    Tunnel,
+    /// The far end of a tunnel that this worker drives.
+    Tunnel(WorkerId),
     /// Anybody else.
     Elsewhere,
 }
@@ -98,20 +99,27 @@ impl PodProxy {
         let mark = Some(self.shared.settings.inpod.mark);
         let source = match other {
             OtherEnd::Application { source } => source,
-            OtherEnd::Tunnel | OtherEnd::Elsewhere => None,
+            OtherEnd::Tunnel(_) | OtherEnd::Elsewhere => None,
         };
         let socket = stock::take(&self.netns, family)?;
         capture::socket::prepare(&socket, mark, source)?;
         let tcp = &self.shared.settings.tcp;
         match other {
             OtherEnd::Application { .. } => tcp.application.apply(&socket)?,
-            OtherEnd::Tunnel => {
+            OtherEnd::Tunnel(_) => {
                 tcp.tunnel.apply(&socket)?;
                 set_timeouts(&socket, tcp);
             }
             OtherEnd::Elsewhere => set_timeouts(&socket, tcp),
         }
-        let connecting = capture::socket::start_connecting(&socket, to)?;
+        let begin = || capture::socket::start_connecting(&socket, to);
+        let connecting = match other {
+            OtherEnd::Tunnel(worker) => {
+                let begin = || Ok((begin()?, socket.local_addr()?.as_socket()));
+                self.shared.near_ends.note(worker, begin)?
+            }
+            OtherEnd::Application { .. } | OtherEnd::Elsewhere => begin()?,
+        };
         Ok((TcpStream::from_std(socket.into())?, connecting))
     }
 

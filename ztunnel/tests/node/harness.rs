@@ -279,6 +279,17 @@ impl Node {
         prlimit(pid, Resource::Nofile, limit).unwrap();
     }
 
+    /// Nanoseconds of processor time that each worker has taken.
+    pub(crate) fn worked(&self) -> Vec<u64> {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.id())).unwrap();
+        let of = |thread: std::fs::DirEntry| {
+            let read = |file| std::fs::read_to_string(thread.path().join(file)).ok();
+            read("comm").filter(|name| name.starts_with("proxy-"))?;
+            read("schedstat")?.split(' ').next()?.parse().ok()
+        };
+        threads.flatten().filter_map(of).collect()
+    }
+
     /// Resident KiB that have no file behind them.
     pub(crate) fn memory(&self) -> u64 {
         let status =

@@ -5,7 +5,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
-use crate::harness::{Agent, Node, deny_client, echoes, is_refused, is_reset};
+use crate::harness::{Agent, Node, SERVER, deny_client, echoes, is_refused, is_reset};
 
 const OPENED: &str = "istio_tcp_connections_opened_total";
 const PLAIN: &str = "connection_security_policy=\"none\"";
@@ -47,6 +47,18 @@ fn bulk(socket: &TcpStream) -> u64 {
     }
     writing.join().unwrap();
     (BLOCK * BLOCKS) as u64
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_it_the_two_ends_of_a_tunnel_have_a_worker_each() {
+    let (node, _agent) = start(&[("ZTUNNEL_WORKER_THREADS", "2")]).await;
+    // Somebody else's tunnel at the server's worker: by their counts, the client's would get the next.
+    let _idle = node.connect_plainly((SERVER, 15008).into()).unwrap();
+    bulk(&node.connect().unwrap());
+    let worked = node.worked();
+    let all: u64 = worked.iter().sum();
+    let at_work = worked.iter().filter(|worked| **worked > all / 5).count();
+    assert_eq!(at_work, 2, "{worked:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
