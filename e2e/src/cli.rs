@@ -1,268 +1,37 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The commands: what a person types, and which part of the lab answers.
+//! The commands: which part of the lab answers to what a person has typed.
 //!
 //! Commands that enter namespaces do so before anything starts a thread; the others may use a runtime.
 
+mod grammar;
 mod objects;
 
-use std::ffi::OsString;
 use std::io::{IsTerminal as _, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::Parser as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::bench::Bench;
-use crate::bench::data_path::load::{self, Load};
-use crate::dns::client::Resolve;
+pub use self::grammar::Output;
+use self::grammar::{CaptureArguments, Cli, Exec, Up, Verb};
+use crate::bench::data_path::load;
 use crate::environment::Environment;
 use crate::handle::{Access, Lab, Start};
 use crate::lab::LabOptions;
 use crate::launch::{Launch, Surroundings};
-use crate::link::Terms;
 use crate::namespaces::Joining;
 use crate::sniff::{Capture, Limits, Show};
 use crate::state::{Disks, StateDir, process_start};
-use crate::topology::{Cluster, Layout, Node, Place};
-use crate::traffic::client::{Conversation, converse};
-use crate::traffic::server::{Service, serve};
+use crate::topology::{Layout, Place};
+use crate::traffic::client::converse;
+use crate::traffic::server::serve;
 use crate::{
     binaries, conformance, gateway, hostile, lab, link, namespaces, native, peers, status, tour,
 };
-
-/// A real two-node ambient mesh on this machine: every node and pod is a network namespace, every program the one that
-/// a cluster runs.
-#[derive(Debug, Parser)]
-#[command(name = "e2e", version, max_term_width = 110, after_help = AFTER_HELP)]
-pub struct Cli {
-    /// Which lab is meant; each name is a lab of its own
-    #[arg(long, global = true, default_value = "default", value_name = "NAME")]
-    lab: String,
-    #[command(subcommand)]
-    command: Verb,
-}
-
-const AFTER_HELP: &str = "\
-A first walk:
-  e2e up                                               start the mesh, prove what it does, stay up
-  e2e status                                           (in another terminal) nodes, pods, policies, daemons
-  e2e exec shop/client -- e2e traffic get web.shop:80      a request through a Service
-  e2e capture node-b                                   what the wire carries meanwhile
-  e2e apply policy.yaml                                change the cluster
-  e2e logs ztunnel-b                                   what the proxy says about it
-  e2e down
-
-No root is needed: as an ordinary user the lab lives in a user namespace of its own.";
-
-#[derive(Debug, Subcommand)]
-enum Verb {
-    /// Start the mesh, send real traffic, print what that proved, and stay up until Ctrl-C or `e2e down`
-    #[command(
-        after_help = "Examples:\n  e2e up\n  e2e up --once --output json | jq '.facts[] | select(.holds | not)'\n  e2e up --manifests ./my-cluster"
-    )]
-    Up(Up),
-    /// Run a command inside a pod, a node (node-a, node-b) or the control plane (istiod-lite)
-    #[command(
-        after_help = "Examples:\n  e2e exec shop/client -- e2e traffic get 10.96.0.10:80\n  e2e exec shop/client -- curl -s http://10.96.0.10/\n  e2e exec node-a -- e2e traffic get 127.0.0.1:15020 /metrics\n  e2e exec node-a -- e2e traffic get 127.0.0.1:15000 /config_dump\n\n`e2e` inside the lab is this very program."
-    )]
-    Exec(Exec),
-    /// Check objects and store them in the lab's cluster; `-` reads standard input
-    #[command(
-        after_help = "Example:\n  e2e apply - <<'END'\n  apiVersion: security.istio.io/v1\n  kind: AuthorizationPolicy\n  metadata: {name: nobody, namespace: shop}\n  spec: {}\n  END"
-    )]
-    Apply {
-        file: PathBuf,
-        /// Which cluster's, where there are two
-        #[arg(long, default_value = "1", value_name = "N")]
-        cluster: Cluster,
-    },
-    /// Give an object of the lab's cluster labels, and take others away
-    #[command(
-        after_help = "Examples:\n  e2e label namespace outside istio.io/dataplane-mode=ambient\n  e2e label ns outside istio.io/dataplane-mode-"
-    )]
-    Label {
-        kind: String,
-        name: String,
-        /// NAME=VALUE to give one, NAME- to take it away
-        #[arg(required = true)]
-        labels: Vec<String>,
-        /// Which cluster's, where there are two
-        #[arg(long, default_value = "1", value_name = "N")]
-        cluster: Cluster,
-    },
-    /// Remove an object from the lab's cluster
-    #[command(
-        after_help = "Examples:\n  e2e delete authorizationpolicy shop/nobody\n  e2e delete pod shop/client"
-    )]
-    Delete {
-        kind: String,
-        name: String,
-        /// Which cluster's, where there are two
-        #[arg(long, default_value = "1", value_name = "N")]
-        cluster: Cluster,
-    },
-    /// Show nodes, pods, services, policies and daemons
-    Status {
-        #[arg(long, value_enum, default_value = "table")]
-        output: Output,
-    },
-    /// Show what the wire of a node carries: TLS records on 15008 for captured pods, plain text for others
-    #[command(
-        after_help = "Examples:\n  e2e capture node-b\n  e2e capture node-a --seconds 5 --flows\n\nPeer certificates are encrypted in TLS 1.3 and stand on no wire; see them by dialling:\n  e2e exec node-a -- e2e peer 10.77.2.10:15008 --help"
-    )]
-    Capture(CaptureArguments),
-    /// Print the log of a daemon or pod: istiod-lite, ztunnel-a, istio-cni-node-a, shop/client
-    Logs { name: String },
-    /// End a daemon or pod at once, as a crash would; it is started again
-    #[command(
-        after_help = "Examples:\n  e2e kill ztunnel-b\n  e2e kill istiod-lite --stay-down; e2e start istiod-lite\n  e2e kill shop/web-b"
-    )]
-    Kill {
-        name: String,
-        /// Leave it ended until `e2e start`
-        #[arg(long)]
-        stay_down: bool,
-    },
-    /// Start a new process of a daemon, which takes over from the one that runs
-    #[command(
-        after_help = "Examples:\n  e2e upgrade ztunnel-a\n  e2e upgrade ztunnel-b --env RUST_LOG=debug\n  e2e exec node-a -- e2e traffic get 127.0.0.1:15000 /config_dump    (`predecessors`: what old processes still carry)"
-    )]
-    Upgrade {
-        name: String,
-        /// Another variable for the new process
-        #[arg(long, value_name = "NAME=VALUE")]
-        env: Vec<String>,
-    },
-    /// Let what `e2e kill --stay-down` ended start again
-    Start { name: String },
-    /// Make the link between the nodes worse, for as long as the input is open; each line of it is new terms
-    #[command(
-        after_help = "Terms: delay=20ms,jitter=5ms,loss=1%,reorder=2%,rate=50mbit,mtu=1400,seed=7 (any of them)\nExample:\n  e2e link delay=20ms,loss=1%     (Ctrl-D gives the lab its own link back)"
-    )]
-    Link { terms: Terms },
-    /// Take a node's power away and give it back: all its pods and daemons start anew
-    Reboot { node: Node },
-    /// End the lab
-    Down,
-    /// Hold a conversation with one of the lab's servers and report on it as JSON; to be run in a pod
-    #[command(subcommand)]
-    Traffic(Conversation),
-    /// Ask a DNS server one question and report the whole answer as JSON; to be run in a pod
-    #[command(
-        after_help = "Examples:\n  e2e exec shop/client -- e2e resolve web.shop\n  e2e exec shop/client -- e2e resolve _echo._tcp.lab.example SRV --edns 1232\n  e2e exec shop/client -- e2e resolve large.lab.example TXT --udp"
-    )]
-    Resolve(Resolve),
-    /// Dial a pod's tunnel port with a certificate of the mesh and report the certificate it shows
-    Peer(peers::Peer),
-    /// Measure, and say whether the bounds hold (programs of a release build: see e2e/bench/README.md)
-    #[command(subcommand)]
-    Bench(Bench),
-    /// Ask the control plane for a certificate with somebody's token and report the answer
-    Certificate(peers::Certificate),
-    /// Try whether a certificate authority, ours or another, refuses what it has to; status 0 if it does
-    Conformance(conformance::Authority),
-
-    #[command(hide = true)]
-    EnterLab(LabOptions),
-    #[command(hide = true)]
-    RunLab(LabOptions),
-    #[command(hide = true)]
-    RunLink { state: PathBuf, terms: Terms },
-    #[command(hide = true)]
-    Launch(Launch),
-    #[command(hide = true)]
-    Serve { services: Vec<Service> },
-    #[command(hide = true)]
-    ServeDns,
-    /// Serve what `bench-load` asks for, until the input ends; to be run in a pod
-    #[command(hide = true)]
-    BenchServe,
-    /// Do one kind of work of the bench and report on it as JSON; to be run in a pod
-    #[command(hide = true)]
-    BenchLoad(Load),
-    /// Let in what other networks send to services of this one; to be run in a pod
-    #[command(hide = true)]
-    Gateway(gateway::Gateway),
-    /// Terminate and open tunnels without a proxy of the node; to be run in a pod
-    #[command(hide = true, subcommand)]
-    Native(native::Native),
-    /// Do to a tunnel port what nobody should, and report what came of it as JSON; to be run in a node
-    #[command(hide = true, subcommand)]
-    Hostile(hostile::Hostile),
-}
-
-#[derive(Debug, Args)]
-struct Up {
-    /// Run the proofs, end the lab, and exit with status 0 only if every one held
-    #[arg(long)]
-    once: bool,
-    /// How to print what was proved
-    #[arg(long, value_enum, default_value = "table")]
-    output: Output,
-    /// Apply these manifests too
-    #[arg(long, value_name = "DIR")]
-    manifests: Option<PathBuf>,
-    /// Leave logs and manifests behind when the lab ends
-    #[arg(long)]
-    keep: bool,
-    /// Use the programs in this folder and build nothing
-    #[arg(long, value_name = "DIR")]
-    bin_dir: Option<PathBuf>,
-    /// Which clusters there are; nothing is proved of two networks here, `cargo test -p e2e --test networks` does
-    #[arg(
-        long,
-        value_enum,
-        default_value = "one-cluster",
-        conflicts_with = "once"
-    )]
-    layout: Layout,
-    /// Keep the cluster's objects in a real API server, with Kubernetes' controllers (e2e/kubernetes/build brings them)
-    #[arg(long)]
-    api_server: bool,
-    /// Start without proving anything
-    #[arg(long, conflicts_with = "once")]
-    no_tour: bool,
-    /// Join the nodes by a worse link, as `delay=20ms,loss=1%` (see `e2e link --help`)
-    #[arg(long, value_name = "TERMS")]
-    link: Option<Terms>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Output {
-    Table,
-    Json,
-}
-
-#[derive(Debug, Args)]
-struct Exec {
-    /// NAMESPACE/POD, node-a, node-b or istiod-lite
-    place: Place,
-    #[arg(last = true, required = true)]
-    command: Vec<OsString>,
-}
-
-#[derive(Debug, Args)]
-struct CaptureArguments {
-    node: Node,
-    /// End after so many packets
-    #[arg(long, value_name = "N")]
-    count: Option<u64>,
-    /// End after so many seconds
-    #[arg(long, value_name = "S")]
-    seconds: Option<u64>,
-    /// Print one line for each conversation, at the end
-    #[arg(long)]
-    flows: bool,
-    /// Look for this text in the clear
-    #[arg(long)]
-    marker: Option<String>,
-    #[arg(long, value_enum, default_value = "table")]
-    output: Output,
-}
 
 /// Runs the program: what `main` does.
 pub fn main() -> ExitCode {

@@ -5,7 +5,7 @@
 //! ```text
 //!  client ─► ztunnel ═► culvert or envoy ═► ztunnel ─► server        processor time and memory: of the one in the middle
 //! ```
-//! Rounds alternate between the two, so that what else the machine does falls on both alike.
+//! Each round has every work done by each of the two, so that what else the machine does falls on all alike.
 
 mod envoy;
 mod ground;
@@ -119,18 +119,21 @@ fn measure_all(plan: &Plan, ground: &mut Ground, results: &mut Results) -> Resul
         for connections in &plan.connections {
             measure(plan, ground, (*connections, 1, round), samples)?;
         }
-    }
-    if plan.crowd > 0 {
-        for round in 0..plan.rounds {
+        if plan.routes > 1 {
+            let work = (MANY_WORTH, plan.routes, round);
+            ground.with_routes(plan.routes, |ground| measure(plan, ground, work, samples))?;
+        }
+        if plan.crowd > 0 {
             measure(plan, ground, (plan.crowd, 1, round), samples)?;
+            // Closing it is no part of the next work.
+            #[expect(clippy::disallowed_methods, reason = "no runtime runs on this thread")]
+            std::thread::sleep(REST);
         }
     }
-    if plan.routes > 0 {
-        ground.add_routes(plan.routes)?;
-        memory.extend(remember(ground, &format!("{} routes", plan.routes))?);
-        for round in 0..plan.rounds {
-            measure(plan, ground, (MANY_WORTH, plan.routes, round), samples)?;
-        }
+    if plan.routes > 1 {
+        ground.restart_ours()?;
+        let when = format!("{} routes", plan.routes);
+        memory.extend(ground.with_routes(plan.routes, |ground| remember(ground, &when))?);
     }
     Ok(())
 }
@@ -141,7 +144,7 @@ const CROWD_SECONDS: f64 = 10.0;
 /// Connections, one after the other, that are opened in a second, with their requests and without, by a slow machine.
 const OPENED: f64 = 2000.0;
 
-/// What else takes time: to start all, and to do so once more with many routes.
+/// What else takes time: to start all, and to change to many routes and back.
 const START: f64 = 20.0;
 
 impl Plan {
@@ -157,15 +160,16 @@ impl Plan {
     fn takes(&self, contestants: usize) -> Duration {
         let work = |connections: usize| self.seconds(connections) + connections as f64 / OPENED;
         let crowd = (self.crowd > 0).then_some(self.crowd);
-        let many = (self.routes > 0).then_some(MANY_WORTH);
+        let many = (self.routes > 1).then_some(MANY_WORTH);
         let works = self.connections.iter().copied().chain(crowd).chain(many);
         let rounds = self.rounds as f64 * works.map(work).sum::<f64>();
         let held = match self.crowd {
             0 => 0.0,
             crowd => crowd as f64 / OPENED + REST.as_secs_f64(),
         };
-        let starts = START * if self.routes > 0 { 2.0 } else { 1.0 };
-        Duration::from_secs_f64(starts + contestants as f64 * (rounds + held))
+        let starts = START * many.map_or(1.0, |_| self.rounds as f64 + 2.0);
+        let rests = crowd.map_or(0.0, |_| self.rounds as f64 * REST.as_secs_f64());
+        Duration::from_secs_f64(starts + rests + contestants as f64 * (rounds + held))
     }
 }
 
@@ -243,7 +247,7 @@ mod tests {
         let little = [&one[..], &["--crowd", "0", "--routes", "0"]].concat();
         assert_eq!((takes(&little, 1), takes(&little, 2)), (23, 26));
         let crowd = [&one[..], &["--crowd", "16000", "--routes", "0"]].concat();
-        assert_eq!(takes(&crowd, 1), 23 + 18 + 8 + 8);
+        assert_eq!(takes(&crowd, 1), 23 + 18 + 8 + 8 + 8);
         assert!(takes(&[], 2) < 20 * 60, "{}", takes(&[], 2));
     }
 }

@@ -80,7 +80,7 @@ impl Ground {
         if let Some(program) = envoy {
             ground.start_envoy(program, 1)?;
         }
-        ground.settle("v0")?;
+        ground.settle("v0", "none")?;
         Ok(ground)
     }
 
@@ -95,8 +95,8 @@ impl Ground {
         Ok(())
     }
 
-    /// Waits until all ways work, and go by the header.
-    fn settle(&self, version: &str) -> Result<()> {
+    /// Waits until all ways work for one value of the header, and none for another.
+    fn settle(&self, version: &str, unknown: &str) -> Result<()> {
         let chosen = format!("x-version: {version}");
         for contestant in self.contestants() {
             let what = format!("{contestant} goes by {chosen:?}");
@@ -108,7 +108,7 @@ impl Ground {
                 };
                 let report = get(&chosen)?;
                 ensure!(report.is_done(), "{report:?}");
-                let report = get("x-version: none")?;
+                let report = get(&format!("x-version: {unknown}"))?;
                 ensure!(!report.is_done(), "another header leads there too");
                 Ok(())
             })?;
@@ -189,20 +189,41 @@ impl Ground {
         Ok(held)
     }
 
-    /// Gives each so many routes, of which the load takes the last. Both begin anew, so that neither holds on to what
-    /// earlier work took.
-    pub(super) fn add_routes(&mut self, routes: usize) -> Result<()> {
-        self.lab.apply(&many(routes))?;
+    /// Gives each so many routes while `work` is done, of which the load takes the last.
+    pub(super) fn with_routes<T>(
+        &mut self,
+        routes: usize,
+        work: impl FnOnce(&Self) -> Result<T>,
+    ) -> Result<T> {
+        let (added, names) = many(routes);
+        let last_added = format!("v{}", routes - 1);
+        self.lab.apply(&added)?;
+        self.restart_envoy(routes)?;
+        self.settle(&last_added, "none")?;
+        let done = work(self)?;
+        for name in &names {
+            self.lab.delete("HTTPRoute", &format!("bench/{name}"))?;
+        }
+        self.restart_envoy(1)?;
+        self.settle("v0", &last_added)?;
+        Ok(done)
+    }
+
+    /// It is told by a file.
+    fn restart_envoy(&mut self, routes: usize) -> Result<()> {
+        match self.envoy.as_ref().map(|(_, program)| program.clone()) {
+            Some(program) => self.start_envoy(program, routes),
+            None => Ok(()),
+        }
+    }
+
+    /// So that it does not hold on to what earlier work took.
+    pub(super) fn restart_ours(&self) -> Result<()> {
         let ours = WAYPOINT.pod();
         self.lab.kill(&ours)?;
         eventually("the waypoint runs again", PATIENCE, || {
             self.lab.process(&ours)?.limit_descriptors(None)
-        })?;
-        if let Some(program) = self.envoy.as_ref().map(|(_, program)| program.clone()) {
-            self.start_envoy(program, routes)?;
-        }
-        self.settle(&format!("v{}", routes - 1))?;
-        self.settle("v0")
+        })
     }
 }
 
@@ -212,14 +233,15 @@ fn front(contestant: &str) -> String {
     format!("10.96.0.{number}:80")
 }
 
-/// Routes by a header's value, from v1 on; the first is there already, and comes last.
-fn many(routes: usize) -> String {
+/// Routes by a header's value, from v1 on, and their names; the first is there already, and comes last.
+fn many(routes: usize) -> (String, Vec<String>) {
     let values: Vec<usize> = (1..routes).collect();
-    let mut text = String::new();
+    let (mut text, mut names) = (String::new(), Vec::new());
     for (number, chunk) in values.chunks(RULES).enumerate() {
-        route(&mut text, &format!("a{number:04}"), chunk);
+        names.push(format!("a{number:04}"));
+        route(&mut text, &names[number], chunk);
     }
-    text
+    (text, names)
 }
 
 fn route(text: &mut String, name: &str, values: &[usize]) {
