@@ -199,10 +199,22 @@ fn a_rolling_update_costs_no_connection() {
         visits(lab, "10.96.0.51:9000".parse().unwrap()),
         Instant::now(),
     );
+    // Those that go have something to lose.
+    let has_its_share = |number| {
+        let pod = name(number);
+        eventually("it has its share", Duration::from_secs(30), || {
+            let of_it = |entry: &&Entry| entry.is_final() && entry.is("dst.workload", &pod);
+            let served = lab.access_log(Node::A)?.iter().filter(of_it).count();
+            anyhow::ensure!(served >= 5, "{pod} served {served} connections");
+            Ok(())
+        })
+        .unwrap();
+    };
     // As a Deployment does it: the next is ready before the last has to go.
     for old in 1..=4 {
         lab.apply(&start(old + 2)).unwrap();
         ready(old + 2);
+        has_its_share(old);
         lab.delete("pod", &format!("shop/{}", name(old))).unwrap();
     }
     for old in 1..=4 {
@@ -215,19 +227,13 @@ fn a_rolling_update_costs_no_connection() {
         .unwrap();
     }
     trial.load().go_on(Duration::from_secs(2));
+    (5..=6).for_each(has_its_share);
     let half = begun.elapsed().as_secs() * u64::from(VISITS) / 2;
     none_failed(trial, usize::try_from(half).unwrap());
-    // Every one of them had its share, by a tunnel: those that went had something to lose.
-    let log = lab.access_log(Node::A).unwrap();
-    for number in 1..=6 {
-        let of_it = |entry: &&Entry| entry.is_final() && entry.is("dst.workload", &name(number));
-        let (tunnelled, plain): (Vec<&Entry>, _) = log
-            .iter()
-            .filter(of_it)
-            .partition(|entry| entry.field("dst.hbone_addr").is_some());
-        assert!(plain.is_empty(), "{plain:?}");
-        let (pod, served) = (name(number), tunnelled.len());
-        assert!(served >= 5, "{pod} served {served} connections");
+    for entry in lab.access_log(Node::A).unwrap() {
+        if entry.is_final() && (1..=6).any(|number| entry.is("dst.workload", &name(number))) {
+            assert!(entry.field("dst.hbone_addr").is_some(), "plain: {entry}");
+        }
     }
     known_endpoints(lab, "roll", 2);
 }

@@ -6,12 +6,14 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -111,6 +113,9 @@ const MOST_PAGES: usize = 4096;
 /// How long conversations that are open at SIGTERM have to come to their end.
 const LAST_WORDS: Duration = Duration::from_millis(700);
 
+/// How long handshakes that are under way at SIGTERM have.
+const LAST_HANDSHAKES: Duration = Duration::from_millis(20);
+
 /// Serves until SIGTERM, then as a good application does: nobody who connected is turned away, nobody else is let in.
 /// `tls_file` has the chain and the key for [`Manner::Https`].
 pub async fn serve(name: String, tls_file: Option<PathBuf>, services: Vec<Service>) -> Result<()> {
@@ -158,23 +163,19 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
 }
 
 async fn accept(listener: TcpListener, manner: Manner, shared: Rc<Shared>) {
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            accepted = listener.accept() => accepted,
-            () = shared.closing.cancelled() => return,
-        };
-        match accepted {
-            Ok((stream, peer)) => {
-                let _nagle_stays = stream.set_nodelay(true);
-                let open = shared.open.clone();
-                let shared = shared.clone();
-                open.spawn_local(async move {
-                    if let Err(error) = converse(stream, peer, manner, &shared).await {
-                        println!("{manner:?} with {peer}: {error}");
-                    }
-                });
+    let begin = |(stream, peer): (TcpStream, SocketAddr)| {
+        let _nagle_stays = stream.set_nodelay(true);
+        let open = shared.open.clone();
+        let shared = shared.clone();
+        open.spawn_local(async move {
+            if let Err(error) = converse(stream, peer, manner, &shared).await {
+                println!("{manner:?} with {peer}: {error}");
             }
+        });
+    };
+    while let Some(accepted) = shared.closing.run_until_cancelled(listener.accept()).await {
+        match accepted {
+            Ok(client) => begin(client),
             // Out of file descriptors, as a rule: others must close theirs first.
             Err(error) => {
                 println!("cannot accept: {error}");
@@ -182,6 +183,26 @@ async fn accept(listener: TcpListener, manner: Manner, shared: Rc<Shared>) {
             }
         }
     }
+    match close(listener).await {
+        Ok(last) => last.into_iter().for_each(begin),
+        Err(error) => println!("cannot accept the last clients: {error}"),
+    }
+}
+
+/// Refuses whoever comes from now on, and gives those whom the kernel has let in already: it would reset them with the
+/// listener, after their `connect` has succeeded.
+async fn close(listener: TcpListener) -> io::Result<Vec<(TcpStream, SocketAddr)>> {
+    let listener = listener.into_std()?;
+    // Bound to an interface that there is not, it is found by no SYN and keeps its queue.
+    let nowhere = NonZeroU32::new(i32::MAX.unsigned_abs());
+    SockRef::from(&listener).bind_device_by_index_v6(nowhere)?;
+    tokio::time::sleep(LAST_HANDSHAKES).await;
+    std::iter::from_fn(|| listener.accept().ok())
+        .map(|(stream, peer)| {
+            stream.set_nonblocking(true)?;
+            Ok((TcpStream::from_std(stream)?, peer))
+        })
+        .collect()
 }
 
 fn converse<'a>(
@@ -333,6 +354,18 @@ async fn drain(stream: &mut TcpStream) -> io::Result<Receipt> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn who_has_connected_is_served_and_who_comes_later_is_refused() {
+        let listener = listen(0).await.unwrap();
+        let address = ("127.0.0.1", listener.local_addr().unwrap().port());
+        let mut early = TcpStream::connect(address).await.unwrap();
+        let (last, late) = tokio::join!(biased; close(listener), TcpStream::connect(address));
+        assert_eq!(late.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        let [(mut served, _)] = last.unwrap().try_into().unwrap();
+        served.write_u8(7).await.unwrap();
+        assert_eq!(early.read_u8().await.unwrap(), 7);
+    }
 
     #[test]
     fn services_are_written_with_or_without_port() {

@@ -45,10 +45,12 @@ pub(super) async fn serve(
     let open = open.clone();
     let service = service_fn(move |request| answer(Rc::clone(&pod), open.clone(), request));
     let stream = TokioIo::new(stream);
+    // The connection is looked at first: a request that has come is answered, also where the server is closing already.
     let ended = if first == PREFACE {
         let connection = http2::Builder::new(Local).serve_connection(stream, service);
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
+            biased;
             ended = connection.as_mut() => ended,
             () = closing.cancelled() => {
                 connection.as_mut().graceful_shutdown();
@@ -61,6 +63,7 @@ pub(super) async fn serve(
             .with_upgrades();
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
+            biased;
             ended = connection.as_mut() => ended,
             () = closing.cancelled() => {
                 connection.as_mut().graceful_shutdown();
