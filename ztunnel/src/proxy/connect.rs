@@ -114,13 +114,20 @@ impl PodProxy {
         }
         let begin = || capture::socket::start_connecting(&socket, to);
         let connecting = match other {
-            OtherEnd::Tunnel(worker) => {
+            OtherEnd::Tunnel(worker) if self.is_served_here(to.ip()) => {
                 let begin = || Ok((begin()?, socket.local_addr()?.as_socket()));
                 self.shared.near_ends.note(worker, begin)?
             }
-            OtherEnd::Application { .. } | OtherEnd::Elsewhere => begin()?,
+            _ => begin()?,
         };
         Ok((TcpStream::from_std(socket.into())?, connecting))
+    }
+
+    fn is_served_here(&self, address: IpAddr) -> bool {
+        let shared = &self.shared;
+        let network = &shared.settings.network;
+        let there = shared.mesh.read().workload_by_ip(network, address).cloned();
+        there.is_some_and(|workload| shared.local.find(&workload, address).is_some())
     }
 
     /// As [`Self::connect`], bounded in time.

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! On which workers this process has lately begun tunnels: one that comes back in, at another pod of the node, is placed
-//! apart from its near end.
+//! On which workers this process has lately begun tunnels to pods of its own: when one comes back in, it is placed apart
+//! from its near end.
 
 use std::collections::VecDeque;
 use std::io;

@@ -50,7 +50,7 @@ fn bulk(socket: &TcpStream) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_it_the_two_ends_of_a_tunnel_have_a_worker_each() {
+async fn the_two_ends_of_a_tunnel_within_the_node_have_a_worker_each() {
     let (node, _agent) = start(&[("ZTUNNEL_WORKER_THREADS", "2")]).await;
     // Somebody else's tunnel at the server's worker: by their counts, the client's would get the next.
     let _idle = node.connect_plainly((SERVER, 15008).into()).unwrap();
