@@ -224,6 +224,55 @@ fn j02_a_server_of_another_name_gets_no_request() {
     refused(MISNAMED, "/j02", "503", "other.example.com");
 }
 
+/// Where a new service before the pod is, which has these policies from its beginning.
+fn under(policies: &str, name: &str, number: u8) -> String {
+    sealed();
+    let objects = format!("{policies}{}", service(name, number));
+    lab().apply(&objects).unwrap();
+    format!("10.96.0.{number}:80")
+}
+
+#[test]
+fn j03_an_authority_that_there_is_not_lets_no_request_go() {
+    let to = under(&policy("j03", SERVER, "none"), "j03", 230);
+    refused(&to, "/j03", "500", "there is no ConfigMap guarded/none");
+}
+
+#[test]
+fn j04_an_authority_of_another_kind_lets_no_request_go() {
+    let policy = policy("j04", SERVER, "sealed-authority").replace("ConfigMap", "Secret");
+    let to = under(&policy, "j04", 231);
+    refused(&to, "/j04", "500", "is no ConfigMap");
+}
+
+#[test]
+fn j05_of_several_names_a_server_proves_one() {
+    let naming = |service, number, hostname| {
+        let policy = policy(service, SERVER, "sealed-authority");
+        let names = format!(
+            "{{type: URI, uri: 'spiffe://far/ns/a/sa/b'}}, {{type: Hostname, hostname: {hostname}}}"
+        );
+        under(
+            &format!("{policy}    subjectAltNames: [{names}]\n"),
+            service,
+            number,
+        )
+    };
+    answers(&naming("j05-one", 232, FORBIDDEN), "/j05/one");
+    let to = naming("j05-none", 233, "other.example.com");
+    refused(&to, "/j05/none", "503", SERVER);
+}
+
+#[test]
+fn j06_of_two_policies_the_older_counts() {
+    let made = |name, hostname, year| {
+        let own = format!("{{name: {name}, creationTimestamp: '{year}-01-01T00:00:00Z',");
+        policy("j06", hostname, "sealed-authority").replace("{name: j06,", &own)
+    };
+    let both = made("j06-a", FORBIDDEN, 2021) + &made("j06-b", SERVER, 2020);
+    answers(&under(&both, "j06", 234), "/j06");
+}
+
 /// J08 of the Gateway API's cases.
 #[test]
 fn j08_without_its_authority_a_server_gets_no_request() {
