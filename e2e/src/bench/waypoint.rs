@@ -38,7 +38,7 @@ pub struct Plan {
     /// A crowd of connections, to be measured and held for its memory; 0: none
     #[arg(long, default_value_t = 15_000)]
     crowd: usize,
-    /// So many routes instead of one; 0: leave that out
+    /// So many routes instead of one; 0 or 1: leave that out
     #[arg(long, default_value_t = 1000)]
     routes: usize,
     /// Envoy's program; otherwise $ENVOY, or `envoy` on the path
@@ -115,13 +115,18 @@ fn measure_all(plan: &Plan, ground: &mut Ground, results: &mut Results) -> Resul
             bytes,
         }));
     }
+    ground.warm()?;
     for round in 0..plan.rounds {
         for connections in &plan.connections {
             measure(plan, ground, (*connections, 1, round), samples)?;
         }
         if plan.routes > 1 {
             let work = (MANY_WORTH, plan.routes, round);
-            ground.with_routes(plan.routes, |ground| measure(plan, ground, work, samples))?;
+            ground.with_routes(plan.routes, |ground| {
+                ground.warm()?;
+                measure(plan, ground, work, samples)
+            })?;
+            ground.warm()?;
         }
         if plan.crowd > 0 {
             measure(plan, ground, (plan.crowd, 1, round), samples)?;

@@ -134,6 +134,12 @@ impl Ground {
         crate::handle::memory(self.pid(contestant)?)
     }
 
+    /// Has each do a little work that does not count: one that has just started has no connections to the server yet.
+    pub(super) fn warm(&self) -> Result<()> {
+        let mut each = self.contestants().into_iter();
+        each.try_for_each(|contestant| self.measure(contestant, MANY_WORTH, 1.0).map(drop))
+    }
+
     /// Does some work; says what it came to and the seconds of processor time that the contestant took for it.
     pub(super) fn measure(
         &self,
