@@ -115,8 +115,12 @@ pub fn run(plan: &Plan, environment: &Environment) -> Result<bool> {
                 count(program, case, times).map(|cost| cost.min(least))
             })
         };
-        let (few_cost, many_cost) = (least(few)?, least(many)?);
-        let difference = many_cost.checked_sub(few_cost);
+        let (many_cost, few_cost) = std::thread::scope(|scope| {
+            let beside = scope.spawn(|| least(few));
+            (least(many), beside.join())
+        });
+        let few_cost = few_cost.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let difference = many_cost?.checked_sub(few_cost?);
         let difference = difference.with_context(|| format!("{case}: more work took less"))?;
         counted.insert(case.to_owned(), difference / (many - few));
     }
