@@ -161,7 +161,7 @@ fn health_checks_reach_a_captured_pod_in_the_clear_from_the_address_they_are_kno
     let checks: Vec<&Flow> = wires[1]
         .flows
         .iter()
-        .filter(|flow| flow.destination == (ledger, 8080).into())
+        .filter(|flow| flow.destination == (ledger, 8080).into() && flow.bytes > 0)
         .collect();
     assert!(
         !checks.is_empty(),

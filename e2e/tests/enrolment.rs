@@ -260,13 +260,23 @@ fn peers_of_a_pod_that_refuses_plaintext_lose_no_connection_when_it_leaves() {
         .unwrap();
     village.label(true);
     village.until("enabled");
-    let refused = lab()
-        .traffic("outside/legacy", &["echo", &village.echo(1).to_string()])
+    for to in [village.echo(0), village.echo(1)] {
+        let echo = |from| lab().traffic(from, &["echo", &to.to_string()]);
+        eventually(
+            "its peers have heard of it",
+            Duration::from_secs(20),
+            || {
+                ensure!(echo("shop/client")?.is_done(), "no tunnel yet");
+                Ok(())
+            },
+        )
         .unwrap();
-    assert!(
-        !refused.is_done(),
-        "plaintext is refused while it is in the mesh"
-    );
+        let plain = echo("outside/legacy");
+        assert!(
+            !plain.unwrap().is_done(),
+            "plaintext is refused while it is in the mesh"
+        );
+    }
     let volume = Volume {
         visits: 60,
         ..Volume::default()

@@ -196,9 +196,8 @@ fn no_log_ever_names_the_proxy_as_an_end_of_a_connection() {
         );
     }
     for node in Node::ALL {
-        let entries = lab().access_log(node).unwrap();
-        assert!(!entries.is_empty(), "{node} logged nothing");
-        for entry in entries {
+        lab().access_entry(node, "anything", |_| true).unwrap();
+        for entry in lab().access_log(node).unwrap() {
             for field in ["src.identity", "dst.identity"] {
                 let identity = entry.field(field).unwrap_or_default();
                 assert!(!identity.contains("/sa/ztunnel"), "{entry}");

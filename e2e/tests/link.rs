@@ -202,11 +202,11 @@ fn a_slow_link_serves_small_talk_beside_bulk() {
 fn a_link_that_goes_dark_for_a_while_costs_no_connection() {
     let mut turn = over("delay=1ms");
     let trial = turn.begin(Volume::default());
-    let fault = now();
     turn.change("loss=100%");
+    let fault = now();
     trial.load().go_on(Duration::from_secs(3));
-    turn.change("delay=1ms");
     let light = now();
+    turn.change("delay=1ms");
     trial
         .load()
         .wait_for_connections(light, Duration::from_secs(20))

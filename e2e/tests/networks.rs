@@ -548,13 +548,8 @@ fn a_destination_that_dies_in_the_middle_ends_its_connection_and_no_other() {
 fn a_service_that_no_entry_leads_to_is_not_looked_for_elsewhere() {
     let _lab = undisturbed();
     // The ledger runs in the second cluster only.
-    let before = lab().access_log(Node::A).unwrap().len();
     let report = attempt("shop/client", &["get", "10.96.0.30:80"]);
     assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
-    let entries = lab().access_log(Node::A).unwrap();
-    let mut errors = entries.iter().skip(before).filter_map(Entry::error);
-    assert!(
-        errors.any(|error| error.contains("no workload backs it")),
-        "{entries:?}"
-    );
+    let words = ["10.96.0.30:80", "no workload backs it"];
+    lab().logged("ztunnel-a", &words).unwrap();
 }

@@ -624,9 +624,6 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
     let ended = held.ended(Duration::from_secs(20)).unwrap();
     assert!(!ended.is_done(), "{ended:?}");
     eventually("it is gone", PATIENCE, || is_gone(lab, "shop/orphan")).unwrap();
-    let log = lab.log(agent).unwrap();
-    let told = log[before..]
-        .lines()
-        .any(|line| line.contains("sandbox is gone") && line.contains("name=\"orphan\""));
-    assert!(told, "{}", &log[before..]);
+    lab.logged(agent, &["sandbox is gone", "name=\"orphan\""])
+        .unwrap();
 }

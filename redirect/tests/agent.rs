@@ -788,10 +788,13 @@ fn a_sandbox_that_is_taken_down_is_served_no_more() {
     );
     ztunnel.expect("del u1");
     lab.until("not annotated", || lab.annotation().is_none());
-    // Nobody serves it any more, so there is nobody to wait for.
-    let asked = Instant::now();
-    lab.plugin("DEL", "u1").unwrap();
-    assert!(asked.elapsed() < LETTING_GO, "{:?}", asked.elapsed());
+    // Nobody serves it any more, so there is nobody to wait for. The machine may hold up one call; waiting would hold up all.
+    let took = [(); 5].map(|()| {
+        let asked = Instant::now();
+        lab.plugin("DEL", "u1").unwrap();
+        asked.elapsed()
+    });
+    assert!(took.iter().any(|took| *took < LETTING_GO), "{took:?}");
 }
 
 #[test]

@@ -152,12 +152,8 @@ mod tests {
 
     #[tokio::test]
     async fn ports_go_from_one_to_the_next_and_back_without_being_closed() {
-        let free = |_| {
-            StdListener::bind("127.0.0.1:0")?
-                .local_addr()
-                .map(|at| at.port())
-        };
-        let [admin, stats, readiness] = [0, 1, 2].map(|n: u16| free(n).expect("binds"));
+        let held = [(); 3].map(|()| StdListener::bind("127.0.0.1:0").expect("binds"));
+        let [admin, stats, readiness] = held.map(|one| one.local_addr().expect("bound").port());
         let ports = Ports {
             admin,
             stats,

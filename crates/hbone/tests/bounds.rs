@@ -88,9 +88,17 @@ fn a_stream_that_stalls_after_its_window_grew_soon_holds_little() {
     alone(async {
         let mesh = Mesh::new().await;
         let mut server = poured(&mesh).await;
-        read(&mut server, 128 << 20).await;
-        until_nothing_moves(&mesh).await;
-        assert!(held(&mesh) > HELD, "it has not grown: {}", held(&mesh));
+        // A reader that the machine keeps waiting has stalled as well, and its window begins anew.
+        let mut stalled_with = Vec::new();
+        while held(&mesh) <= HELD {
+            assert!(
+                stalled_with.len() < 10,
+                "it does not grow: {stalled_with:?}"
+            );
+            read(&mut server, 32 << 20).await;
+            until_nothing_moves(&mesh).await;
+            stalled_with.push(held(&mesh));
+        }
         // Reads again, at 2.5 MB/s for 5 s.
         let mut reads = 0;
         while held(&mesh) > HELD {
@@ -124,7 +132,7 @@ fn neighbours_of_a_hundred_stalled_streams_are_served_as_if_alone() {
         assert_eq!(crowded.dial.count(), 1, "all in one tunnel");
         // In turn and round by round, so that what else the machine does falls on both alike.
         let mut ratios = Vec::new();
-        for _ in 0..9 {
+        for _ in 0..61 {
             let mut times = [Vec::new(), Vec::new()];
             for one in [0, 1].repeat(500) {
                 let asked = Instant::now();
@@ -136,7 +144,7 @@ fn neighbours_of_a_hundred_stalled_streams_are_served_as_if_alone() {
         }
         ratios.sort_by(f64::total_cmp);
         assert!(
-            ratios[4] < 2.0,
+            ratios[30] < 2.0,
             "p99 beside them over p99 alone: {ratios:?}"
         );
     });

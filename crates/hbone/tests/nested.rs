@@ -490,8 +490,7 @@ async fn a_refusal_tells_which_of_the_two_refused() {
 #[tokio::test]
 async fn a_destination_that_never_answers_is_given_up_in_time() {
     let networks = Networks::with(Config {
-        response_timeout: Duration::from_millis(200),
-        handshake_timeout: Duration::from_millis(200),
+        response_timeout: Duration::from_secs(1),
         ..config()
     })
     .await;

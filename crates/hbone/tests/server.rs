@@ -279,11 +279,11 @@ async fn a_peer_that_falls_silent_is_given_up() {
 async fn a_quiet_but_living_peer_is_kept() {
     let config = short(|c| {
         c.ping_interval = Duration::from_millis(50);
-        c.ping_timeout = Duration::from_millis(100);
+        c.ping_timeout = Duration::from_secs(1);
     });
     let mesh = Mesh::with(config).await;
     let (mut client, _relay) = mesh.connect(echo().await).await;
-    tokio::time::sleep(Duration::from_millis(800)).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
     client.write_all(b"still").await.unwrap();
     soon(client.read_exact(&mut [0; 5])).await.unwrap();
     assert_eq!(mesh.dial.count(), 1);

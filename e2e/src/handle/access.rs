@@ -240,6 +240,20 @@ impl Access {
         Ok(String::from_utf8_lossy(&text).into_owned())
     }
 
+    /// Waits until a line of that log has all of these words.
+    pub fn logged(&self, name: &str, words: &[&str]) -> Result<()> {
+        eventually(
+            &format!("{name} logs {words:?}"),
+            Duration::from_secs(10),
+            || {
+                let log = self.log(name)?;
+                let has_all = |line: &str| words.iter().all(|word| line.contains(word));
+                ensure!(log.lines().any(has_all), "{log}");
+                Ok(())
+            },
+        )
+    }
+
     /// Finds a log by what people call it: a pod, or a daemon without its namespace.
     pub fn log_path(&self, name: &str) -> Result<PathBuf> {
         let in_system = format!("{}_{name}", crate::topology::SYSTEM_NAMESPACE);

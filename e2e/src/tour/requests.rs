@@ -39,6 +39,8 @@ pub(super) fn gather(lab: &Access) -> Result<Vec<Claim>> {
     eventually("the waypoint goes by the route", PATIENCE, || {
         let report = ask(lab, "/", &["--header", "x-version: new"])?;
         ensure!(pods(&report) == ["new"], "{report:?}");
+        let report = ask(lab, "/", &[])?;
+        ensure!(pods(&report) == ["old"], "{report:?}");
         Ok(())
     })?;
     let before = Hops::read(lab, &waypoint)?;

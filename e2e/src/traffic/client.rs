@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Clients of the lab's servers. Each checks every byte and reports how the conversation ended.
 
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
 };
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 
 use crate::lifeline::input_ended;
 use crate::traffic::payload::{Payload, Receipt};
@@ -183,7 +183,14 @@ impl Progress {
     }
 
     async fn connect(&mut self, target: SocketAddr) -> Result<TcpStream, Outcome> {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await;
+        let (socket, any) = match target {
+            SocketAddr::V4(_) => (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into()),
+            SocketAddr::V6(_) => (TcpSocket::new_v6()?, Ipv6Addr::UNSPECIFIED.into()),
+        };
+        if self.report.connections == 0 {
+            let _else_any_port = socket.bind(SocketAddr::new(any, own_port()));
+        }
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(target)).await;
         let stream = connected.map_err(|_| Outcome::TimedOut)??;
         stream.set_nodelay(true)?;
         self.report.local = stream.local_addr().ok();
@@ -195,6 +202,12 @@ impl Progress {
         self.report.outcome = outcome.err().unwrap_or(Outcome::Done);
         self.report
     }
+}
+
+/// A port that no other client has used lately, by which a connection is found in logs: one that has just served for
+/// another destination is changed by the redirecting rule. It is odd, and the kernel's `connect` draws even ones.
+fn own_port() -> u16 {
+    20_001 + 2 * (std::process::id() % 20_000) as u16
 }
 
 /// `tls` names the server that TLS is begun with, and the file with who certifies it.

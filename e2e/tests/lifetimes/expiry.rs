@@ -28,12 +28,8 @@ fn an_expired_root_closes_the_mesh_until_there_is_another_one() {
         ensure!(problem.contains("ca-cert.pem expired on "), "{problem:?}");
         Ok(())
     });
-    let log = turn.lab.log("istiod-lite").unwrap();
-    let named = |log: &str| {
-        log.lines()
-            .any(|line| line.contains("\terror\t") && line.contains("ca-cert.pem expired on "))
-    };
-    assert!(named(&log), "{log}");
+    let words = ["\terror\t", "ca-cert.pem expired on "];
+    turn.lab.logged("istiod-lite", &words).unwrap();
     // Nothing but certificates is missing: what changes in the cluster is still told.
     turn.lab
         .apply("{apiVersion: v1, kind: Service, metadata: {name: told, namespace: shop}, spec: {clusterIP: 10.97.9.9, ports: [{port: 80}]}}")

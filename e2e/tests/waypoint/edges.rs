@@ -60,7 +60,6 @@ fn edges() -> anyhow::Result<Vec<Sample>> {
 #[test]
 fn every_edge_is_reported_once_by_each_and_nobody_in_it_is_unknown() {
     routed();
-    talk("shop/client", &["get", "10.96.0.71:80", "/edges"]);
     // Reporter, source, service, destination.
     let has = |edges: &[Sample], expected: [&str; 4]| {
         let labels = [
@@ -73,6 +72,8 @@ fn every_edge_is_reported_once_by_each_and_nobody_in_it_is_unknown() {
         edges.any(|edge| labels.map(|label| of(edge, label)) == expected)
     };
     let edges = eventually("each hop has reported", PATIENCE, || {
+        // One in ten goes to the other backend.
+        talk("shop/client", &["get", "10.96.0.71:80", "/edges"]);
         let edges = edges()?;
         for expected in [
             ["source", "client", "front", "wp"],

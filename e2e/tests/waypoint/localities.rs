@@ -135,6 +135,8 @@ fn a_setting_of_localities_keeps_requests_near_or_sends_them_away() {
 #[test]
 fn a_place_without_endpoints_gets_no_request_and_no_other_place_its_share() {
     spread_out();
+    // Until the waypoint knows of endpoints it refuses for that reason.
+    comes_to(SENT_AWAY, "/known", &["far"]);
     let expected = Outcome::Failed("status 503".to_owned());
     eventually("requests are refused", PATIENCE, || {
         let report = ask_of(NOWHERE, "/moon", None)?;

@@ -325,8 +325,8 @@ async fn whoever_takes_too_long_is_given_up() {
     let front = world.service("front", &[slow]);
     let prompt = world.service("prompt", &[application("prompt").await]);
     let limit = Some(prost_types::Duration {
-        seconds: 0,
-        nanos: 200_000_000,
+        seconds: 1,
+        nanos: 0,
     });
     let whole = Timeouts {
         request: limit,

@@ -283,16 +283,19 @@ async fn what_still_holds_is_not_asked_for_again_by_the_same_pod() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_upstream_is_a_failure_with_a_reason_and_stops_no_name_of_the_mesh() {
     let (node, _agent) = Node::start(vec![]).await;
-    let _upstream = Upstream::start(&node.server);
-    let sockets: Vec<UdpSocket> = (0..300)
-        .map(|_| {
-            let socket = udp_in(&node.client, LOOPBACK);
-            socket
-                .send(&with_edns(question("silence.example", 1)))
-                .unwrap();
-            socket
-        })
-        .collect();
+    let upstream = Upstream::start(&node.server);
+    let ask = |_| {
+        let socket = udp_in(&node.client, LOOPBACK);
+        socket
+            .send(&with_edns(question("silence.example", 1)))
+            .unwrap();
+        socket
+    };
+    // In halves: the kernel keeps no more than 256 for a listener.
+    let mut sockets: Vec<UdpSocket> = (0..150).map(ask).collect();
+    node.eventually("forwarded", |_| upstream.asked() >= 150)
+        .await;
+    sockets.extend((0..150).map(ask));
     let refused: Vec<String> = sockets
         .iter()
         .map(|socket| {
@@ -448,8 +451,10 @@ async fn a_drain_frees_the_port_at_once_and_answers_what_it_has_taken() {
     early.send(&question("slow.example", 1)).unwrap();
     let mut connection = tcp_in(&node.client);
     write_framed(&mut connection, &question("slow.example", 1));
-    node.eventually("forwarded", |_| upstream.asked() == 1)
-        .await;
+    node.eventually("both are forwarded", |node| {
+        upstream.asked() == 1 && node.counted("istio_dns_upstream_requests_total", &[]) == 2
+    })
+    .await;
     node.terminate();
     node.eventually("the port is free", |node| {
         let late = udp_in(&node.client, LOOPBACK);

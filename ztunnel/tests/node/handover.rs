@@ -108,10 +108,8 @@ async fn where_a_successor_dies_the_process_before_goes_on() {
         node.get(15021, "/healthz/ready").contains(" 200 ")
     })
     .await;
-    assert!(
-        node.log()
-            .contains("the successor failed, this process goes on")
-    );
+    node.logged(&["the successor failed, this process goes on"])
+        .await;
     assert!(node.is_running());
 
     // And the next one may try.

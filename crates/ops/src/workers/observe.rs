@@ -114,7 +114,8 @@ mod tests {
         // The busy time of a turn is counted when it is over.
         let end = Instant::now() + Duration::from_secs(5);
         while !metrics.render().lines().any(|line| {
-            line.starts_with("tokio_worker_total_busy_duration_seconds_total{worker=\"0\"} 0.0")
+            line.strip_prefix("tokio_worker_total_busy_duration_seconds_total{worker=\"0\"} ")
+                .is_some_and(|busy| (0.05..10.0).contains(&busy.parse::<f64>().unwrap()))
         }) {
             assert!(Instant::now() < end, "{}", metrics.render());
         }

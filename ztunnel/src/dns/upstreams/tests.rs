@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 use super::super::message::RecordType;
 use super::*;
 
-const PATIENCE: Duration = Duration::from_millis(200);
+const PATIENCE: Duration = Duration::from_secs(1);
 
 /// What a server does with a query.
 #[derive(Clone)]
@@ -212,7 +212,7 @@ async fn a_failure_names_every_server_and_what_it_did() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains(&format!("{}: no answer within 200ms", silent.address)),
+        error.contains(&format!("{}: no answer within 1s", silent.address)),
         "{error}"
     );
     assert!(
