@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::client::{Checkout, opening};
 use crate::config::Config;
-pub use crate::engine::fuzzing::{records, session};
+pub use crate::engine::fuzzing::{hpack, records, session, settings};
 use crate::engine::tunnel::Farewell;
 use crate::server::{Handler, Incoming, Peer, Server};
 use crate::wire::{Authority, ConnectRequest};

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use crate::common::{Mesh, pattern, soon};
+use crate::common::{Mesh, echo, hear_again, listen, pattern, soon};
 use hbone::{Config, End, Engine, Side};
 use proptest::prelude::*;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, repeat, sink};
 use tokio::net::{TcpListener, TcpStream};
 
 const PAIRS: [(Engine, Engine); 3] = [
@@ -146,8 +146,48 @@ async fn carry(client: Engine, server: Engine, talks: &[Talk]) {
     }
 }
 
-#[test]
-fn whatever_connections_do_the_other_engine_carries_it() {
+/// Sends without end until it has heard so much, or the other end has finished.
+async fn pour(socket: &mut TcpStream, until_heard: u64) -> std::io::Result<u64> {
+    let (read, mut write) = socket.split();
+    let (mut read, mut endless, mut nowhere) = (read.take(until_heard), repeat(7), sink());
+    tokio::select! {
+        heard = copy(&mut read, &mut nowhere) => heard,
+        said = copy(&mut endless, &mut write) => said,
+    }
+}
+
+/// Connections that are full both ways; of each one end aborts when it has heard so much.
+async fn abort(client: Engine, server: Engine, aborts: &[(bool, u64)]) {
+    let mesh = Mesh::between(with(client), with(server)).await;
+    let (mut neighbour, _relay) = mesh.connect(echo().await).await;
+    let conversation = async |&(by_server, after): &(bool, u64)| {
+        let (listener, address) = listen().await;
+        let (mut leaving, relay) = mesh.connect(address).await;
+        let (mut left, _) = soon(listener.accept()).await.unwrap();
+        if by_server {
+            std::mem::swap(&mut leaving, &mut left);
+        }
+        let leave = async move {
+            assert_eq!(pour(&mut leaving, after).await.unwrap(), after);
+            leaving.set_zero_linger().unwrap();
+        };
+        let ((), felt) = tokio::join!(soon(leave), soon(pour(&mut left, u64::MAX)));
+        let felt = felt.map_err(|error| error.kind());
+        assert_eq!(
+            felt,
+            Err(std::io::ErrorKind::ConnectionReset),
+            "{client:?} to {server:?}"
+        );
+        let outcome = soon(relay).await.unwrap();
+        assert!(matches!(outcome.end, End::Reset { .. }), "{outcome:?}");
+    };
+    let all = futures_util::future::join_all(aborts.iter().map(conversation));
+    tokio::join!(all, hear_again(&mut neighbour, 500_000));
+    hear_again(&mut neighbour, 500_000).await;
+    assert_eq!(mesh.dial.count(), 1, "one tunnel carried all");
+}
+
+fn for_all_pairs<S: Strategy>(one: S, test: impl AsyncFn(Engine, Engine, &[S::Value])) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -157,11 +197,24 @@ fn whatever_connections_do_the_other_engine_carries_it() {
         failure_persistence: None,
         ..ProptestConfig::default()
     };
-    proptest!(config, |(talks in proptest::collection::vec(talk(), 1..12))| {
+    proptest!(config, |(some in proptest::collection::vec(one, 1..12))| {
         for (client, server) in PAIRS {
-            runtime.block_on(carry(client, server, &talks));
+            runtime.block_on(test(client, server, &some));
         }
     });
+}
+
+#[test]
+fn whatever_connections_do_the_other_engine_carries_it() {
+    for_all_pairs(talk(), carry);
+}
+
+#[test]
+fn an_abort_at_any_time_is_a_reset_at_the_other_end_and_nothing_to_a_neighbour() {
+    for_all_pairs(
+        (any::<bool>(), prop_oneof![0u64..3, 3u64..1_000_000]),
+        abort,
+    );
 }
 
 #[tokio::test]

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use http::{Request, Response};
 
 use super::flow::WindowLimits;
+use super::frame::PREFACE;
+use super::hpack::{Decoder, Encoder};
 use super::intake::{Intake, Opened};
 use super::outgoing::{LIMIT, Outgoing};
 use super::record::{ContentType, HEADER, Opener, Sealer, TRAILER};
@@ -97,6 +99,75 @@ pub fn session(input: &[u8]) {
         session.release(slot);
     }
     assert_eq!(session.held(), 0);
+}
+
+/// As [`session`], with a peer that has a stream open and then sends nothing but well-formed SETTINGS: six bytes of the input
+/// say how often, which one and its value.
+pub fn settings(input: &[u8]) {
+    const HEADERS: u8 = 1;
+    const SETTINGS: u8 = 4;
+    const END_HEADERS: u8 = 4;
+    let [how, pace, storms @ ..] = input else {
+        return;
+    };
+    let frame = |kind, flags, stream, payload: &[u8]| {
+        [
+            &[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream],
+            payload,
+        ]
+        .concat()
+    };
+    let (mut plain, mut block) = (vec![*how, *pace], Vec::new());
+    if how & 1 == 0 {
+        plain.extend_from_slice(PREFACE);
+        Encoder::field(&mut block, b":method", b"CONNECT");
+        Encoder::field(&mut block, b":authority", b"10.0.0.1:80");
+    } else {
+        Encoder::field(&mut block, b":status", b"200");
+    }
+    plain.extend(frame(SETTINGS, 0, 0, &[]));
+    plain.extend(frame(HEADERS, END_HEADERS, 1, &block));
+    // Enough to pass the bound on floods.
+    for [times, which, value @ ..] in storms.as_chunks::<6>().0.iter().take(100) {
+        let one = frame(SETTINGS, 0, 0, &[&[0, which % 10], &value[..]].concat());
+        plain.extend(one.repeat(usize::from(*times)));
+    }
+    session(&plain);
+}
+
+/// Decodes field blocks of one connection, each behind a byte of length.
+///
+/// No more is reported than the limit allows, a decoder that reports less keeps the same table, and what was read comes
+/// back the same after writing.
+pub fn hpack(mut input: &[u8]) {
+    const FEW: usize = 200;
+    let read = |decoder: &mut Decoder, block: &[u8], most| {
+        let mut fields = Vec::new();
+        let note = |name: &[u8], value: &[u8]| fields.push((name.to_vec(), value.to_vec()));
+        decoder.decode(block, most, note).map(|_| fields)
+    };
+    let [mut generous, mut sparing, mut again] = [4096; 3].map(Decoder::new);
+    while let [length, rest @ ..] = input {
+        let block;
+        (block, input) = rest.split_at(rest.len().min(usize::from(*length)));
+        let (all, few) = (
+            read(&mut generous, block, usize::MAX),
+            read(&mut sparing, block, FEW),
+        );
+        assert_eq!(all.as_ref().err(), few.as_ref().err());
+        let (Ok(all), Ok(few)) = (all, few) else {
+            return;
+        };
+        let sizes = few
+            .iter()
+            .map(|(name, value)| name.len() + value.len() + 32);
+        assert!(all.starts_with(&few) && sizes.sum::<usize>() <= FEW);
+        let mut written = Vec::new();
+        for (name, value) in &all {
+            Encoder::field(&mut written, name, value);
+        }
+        assert_eq!(read(&mut again, &written, usize::MAX), Ok(all));
+    }
 }
 
 /// Seals what the input says into records of the types that it says, and reads them, or reads it raw.
