@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use e2e::handle::eventually;
 use e2e::traffic::Outcome;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -177,12 +177,7 @@ fn sealed() -> &'static Certified {
 fn answers(to: &str, path: &str) {
     eventually(&format!("{to} answers"), PATIENCE, || {
         let report = ask_of(to, path, None)?;
-        if !report.is_done() {
-            let entry = waypoint_entry("the refusal", |entry| entry.is("path", path));
-            let log = lab().log("guarded/sealed")?;
-            let last = log.lines().last().unwrap_or_default();
-            bail!("{entry}; the pod says: {last}");
-        }
+        ensure!(report.is_done(), "{report:?}");
         ensure!(pod(&report) == "sealed", "{report:?}");
         let page: Value = serde_json::from_str(report.answer.as_deref().unwrap_or_default())?;
         ensure!(page["sni"] == SERVER, "{page}");
@@ -197,15 +192,19 @@ fn refused(to: &str, path: &str, status: &str, why: &str) {
     eventually(&format!("{to} is refused"), PATIENCE, || {
         let report = ask_of(to, path, None)?;
         ensure!(report.outcome == expected, "{report:?}");
+        // While its configuration is still arriving it may refuse for another reason.
+        let entry = waypoint_entry("the refusal", |entry| {
+            entry.is("path", path) && entry.is("response_code", status)
+        });
+        // Who was reached and is not the one that was meant has failed; to whom nothing may go is not reached.
+        ensure!(
+            entry.is("response_flags", "UF") == (status == "503"),
+            "{entry}"
+        );
+        ensure!(entry.error().unwrap_or_default().contains(why), "{entry}");
         Ok(())
     })
     .unwrap();
-    let entry = waypoint_entry("the refusal", |entry| {
-        entry.is("path", path) && entry.is("response_code", status)
-    });
-    // Who was reached and is not the one that was meant has failed; to whom nothing may go is not reached.
-    assert_eq!(entry.is("response_flags", "UF"), status == "503", "{entry}");
-    assert!(entry.error().unwrap().contains(why), "{entry}");
 }
 
 /// J01 of the Gateway API's cases.

@@ -219,7 +219,7 @@ fn who_takes_too_long_is_given_up_and_a_session_stays_where_it_began() {
         let arguments: Vec<&str> = ["get", HTTP, path].iter().chain(more).copied().collect();
         lab().traffic("shop/client", &arguments).unwrap()
     };
-    let late = ask("/slow/5000", &[]);
+    let late = ask("/slow/1200", &[]);
     assert_eq!(
         late.outcome,
         Outcome::Failed("status 504".into()),
