@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use http::{Request, Response};
 
 use super::flow::WindowLimits;
-use super::frame::PREFACE;
+use super::frame::{END_HEADERS, FrameHeader, Kind, PREFACE};
 use super::hpack::{Decoder, Encoder};
 use super::intake::{Intake, Opened};
 use super::outgoing::{LIMIT, Outgoing};
@@ -104,18 +104,12 @@ pub fn session(input: &[u8]) {
 /// As [`session`], with a peer that has a stream open and then sends nothing but well-formed SETTINGS: six bytes of the input
 /// say how often, which one and its value.
 pub fn settings(input: &[u8]) {
-    const HEADERS: u8 = 1;
-    const SETTINGS: u8 = 4;
-    const END_HEADERS: u8 = 4;
     let [how, pace, storms @ ..] = input else {
         return;
     };
     let frame = |kind, flags, stream, payload: &[u8]| {
-        [
-            &[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream],
-            payload,
-        ]
-        .concat()
+        let header = FrameHeader::new(kind, flags, stream, payload.len());
+        [&header.encode()[..], payload].concat()
     };
     let (mut plain, mut block) = (vec![*how, *pace], Vec::new());
     if how & 1 == 0 {
@@ -125,11 +119,16 @@ pub fn settings(input: &[u8]) {
     } else {
         Encoder::field(&mut block, b":status", b"200");
     }
-    plain.extend(frame(SETTINGS, 0, 0, &[]));
-    plain.extend(frame(HEADERS, END_HEADERS, 1, &block));
+    plain.extend(frame(Kind::Settings, 0, 0, &[]));
+    plain.extend(frame(Kind::Headers, END_HEADERS, 1, &block));
     // Enough to pass the bound on floods.
     for [times, which, value @ ..] in storms.as_chunks::<6>().0.iter().take(100) {
-        let one = frame(SETTINGS, 0, 0, &[&[0, which % 10], &value[..]].concat());
+        let one = frame(
+            Kind::Settings,
+            0,
+            0,
+            &[&[0, which % 10], &value[..]].concat(),
+        );
         plain.extend(one.repeat(usize::from(*times)));
     }
     session(&plain);
