@@ -8,6 +8,7 @@ mod access;
 mod forward;
 mod held;
 mod link;
+mod policy;
 mod process;
 mod sniffing;
 
@@ -23,6 +24,7 @@ pub use self::access::Finished;
 pub use self::forward::{Forward, Tunnel};
 pub use self::held::Held;
 pub use self::link::Link;
+pub use self::policy::{DENIAL_ATTEMPTS, STRICT_POLICY, every_attempt};
 pub use self::process::{Process, memory, processor_seconds};
 pub use self::sniffing::Sniffing;
 use crate::environment::Environment;
@@ -30,6 +32,9 @@ use crate::lab::Message;
 use crate::lab::container::Programs;
 use crate::state::{Disks, StateDir};
 use crate::topology::{Layout, Node};
+
+/// Limit for a wait that only guards against a hang. No check may rely on it to tell right from wrong.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How to start a lab.
 #[derive(Debug, Clone)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde::de::DeserializeOwned;
 
-use super::{Access, Held, eventually, proxy_of};
+use super::{Access, HANG_TIMEOUT, Held, eventually, proxy_of};
 use crate::access_log::{self, Entry};
 use crate::environment::Environment;
 use crate::state::{PodRecord, StateDir};
@@ -214,21 +214,17 @@ impl Access {
 
     /// Waits until a pod runs and all its containers are ready.
     pub fn wait_ready(&self, pod: &str) -> Result<PodRecord> {
-        eventually(
-            &format!("pod {pod} is ready"),
-            Duration::from_secs(60),
-            || {
-                let record = self.pod(pod)?;
-                let ready = !record.containers.is_empty()
-                    && record.containers.iter().all(|container| container.ready);
-                ensure!(
-                    ready,
-                    "{}",
-                    record.message.as_deref().unwrap_or("not ready")
-                );
-                Ok(record)
-            },
-        )
+        eventually(&format!("pod {pod} is ready"), HANG_TIMEOUT, || {
+            let record = self.pod(pod)?;
+            let ready = !record.containers.is_empty()
+                && record.containers.iter().all(|container| container.ready);
+            ensure!(
+                ready,
+                "{}",
+                record.message.as_deref().unwrap_or("not ready")
+            );
+            Ok(record)
+        })
     }
 
     /// The log of a daemon or pod, from the beginning.
@@ -242,16 +238,12 @@ impl Access {
 
     /// Waits until a line of that log has all of these words.
     pub fn logged(&self, name: &str, words: &[&str]) -> Result<()> {
-        eventually(
-            &format!("{name} logs {words:?}"),
-            Duration::from_secs(10),
-            || {
-                let log = self.log(name)?;
-                let has_all = |line: &str| words.iter().all(|word| line.contains(word));
-                ensure!(log.lines().any(has_all), "{log}");
-                Ok(())
-            },
-        )
+        eventually(&format!("{name} logs {words:?}"), HANG_TIMEOUT, || {
+            let log = self.log(name)?;
+            let has_all = |line: &str| words.iter().all(|word| line.contains(word));
+            ensure!(log.lines().any(has_all), "{log}");
+            Ok(())
+        })
     }
 
     /// Finds a log by what people call it: a pod, or a daemon without its namespace.
@@ -297,7 +289,7 @@ impl Access {
     ) -> Result<Entry> {
         eventually(
             &format!("{node}'s access log shows {what}"),
-            Duration::from_secs(10),
+            HANG_TIMEOUT,
             || {
                 let entries = self.access_log(node)?;
                 entries

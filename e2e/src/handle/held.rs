@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 
+use super::HANG_TIMEOUT;
 use crate::traffic::Report;
 
 /// A connection that is held open in a pod.
@@ -23,7 +24,7 @@ impl Held {
         let client = client.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = client.spawn().context("cannot run e2e exec")?;
         let lines = lines_of(process.stdout.take().context("the client's output")?);
-        match lines.recv_timeout(Duration::from_secs(30)).as_deref() {
+        match lines.recv_timeout(HANG_TIMEOUT).as_deref() {
             Ok("open") => Ok(Self { process, lines }),
             Ok(other) => bail!("the connection did not open: {other}"),
             Err(_) => bail!("the client said nothing"),
@@ -42,7 +43,7 @@ impl Held {
     /// Ends the connection from the client's side.
     pub fn release(mut self) -> Result<Report> {
         drop(self.process.stdin.take());
-        let report = self.report(Duration::from_secs(30));
+        let report = self.report(HANG_TIMEOUT);
         self.process.wait().context("the client")?;
         report
     }

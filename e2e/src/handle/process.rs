@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustix::process::{Resource, Rlimit};
 
-use super::Access;
+use super::{Access, HANG_TIMEOUT};
 use crate::kubernetes::API_SERVER;
 use crate::state::{LabRecord, StateDir, process_start};
 use crate::topology::{Cluster, Node, PodName, SYSTEM_NAMESPACE};
@@ -52,14 +52,10 @@ impl Access {
     pub fn reboot(&self, node: Node) -> Result<()> {
         let order = self.state().reboot_order(node);
         std::fs::write(&order, []).with_context(|| format!("cannot reboot {node}"))?;
-        super::eventually(
-            &format!("{node} has its power back"),
-            std::time::Duration::from_secs(20),
-            || {
-                ensure!(!order.exists(), "the lab is still at it");
-                Ok(())
-            },
-        )
+        super::eventually(&format!("{node} has its power back"), HANG_TIMEOUT, || {
+            ensure!(!order.exists(), "the lab is still at it");
+            Ok(())
+        })
     }
 
     /// Starts another process of a daemon beside the one that runs, with more variables for it, and returns the old one.
@@ -74,7 +70,7 @@ impl Access {
         crate::state::write_atomically(&order, text.as_bytes())?;
         super::eventually(
             &format!("another process of {name} has started"),
-            std::time::Duration::from_secs(10),
+            HANG_TIMEOUT,
             || {
                 ensure!(!order.exists(), "the order stands");
                 Ok(())
@@ -110,7 +106,7 @@ impl Process {
     fn wait_until_gone(&self) -> Result<()> {
         super::eventually(
             &format!("process {} is gone", self.pid),
-            std::time::Duration::from_secs(10),
+            HANG_TIMEOUT,
             || {
                 ensure!(!self.is_running(), "it still runs");
                 Ok(())
