@@ -34,13 +34,18 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("ops", &[]),
     ("spiffe", &[]),
     ("proto", &[]),
+    ("build-info", &[]),
+    ("workspace-hack", &[]),
 ];
+
+/// They link no code into a program, and any crate may use them.
+const BUILD_SUPPORT: &[&str] = &["build-info", "workspace-hack"];
 
 /// They use everything, and nothing uses them.
 const TESTERS: &[&str] = &["e2e", "fuzz"];
 
 /// Crates that may name `dependency` directly; all others may not.
-const CONFINED: &[(&str, &[&str])] = &[("kube", &["cluster"])];
+const CONFINED: &[(&str, &[&str])] = &[("kube", &["cluster", "workspace-hack"])];
 
 struct Package {
     name: String,
@@ -50,18 +55,24 @@ struct Package {
     all: BTreeSet<String>,
 }
 
-fn packages() -> Vec<Package> {
+fn cargo(arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--format-version=1", "--no-deps", "--offline"])
+        .args(arguments)
+        .args(["--offline", "--color=never"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .expect("cargo runs");
     assert!(
         output.status.success(),
-        "cargo metadata: {}",
+        "cargo {arguments:?}: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo prints JSON");
+    String::from_utf8(output.stdout).expect("cargo prints text")
+}
+
+fn packages() -> Vec<Package> {
+    let metadata = cargo(&["metadata", "--format-version=1", "--no-deps"]);
+    let metadata: Value = serde_json::from_str(&metadata).expect("cargo prints JSON");
     let packages = metadata["packages"].as_array().expect("a list of packages");
     packages.iter().map(read_package).collect()
 }
@@ -110,7 +121,8 @@ fn crates_use_only_what_the_picture_allows() {
         };
         // A test may use no more than the crate: what it needs beyond that belongs to the lab.
         for used in package.all.iter().filter(|d| members.contains(d.as_str())) {
-            if !may_use.contains(used.as_str()) && *used != package.name {
+            let exempt = BUILD_SUPPORT.contains(&used.as_str()) || *used == package.name;
+            if !exempt && !may_use.contains(used.as_str()) {
                 wrong.push(format!("{} must not use {used}", package.name));
             }
         }
@@ -149,6 +161,45 @@ fn confined_libraries_stay_where_they_belong() {
                 package.name
             );
         }
+    }
+}
+
+/// One line for each library that the selected packages link, with its enabled features.
+fn resolved_features(selection: &str, edges: &str) -> BTreeSet<String> {
+    let edges = format!("--edges={edges},no-proc-macro");
+    let format = "--format={p} [{f}]";
+    let tree = cargo(&["tree", selection, &edges, "--prefix=none", format]);
+    let lines = tree.lines().filter(|line| !line.is_empty());
+    lines.map(|line| line.replace(" (*)", "")).collect()
+}
+
+#[test]
+fn testing_one_crate_rebuilds_no_library_of_the_workspace_build() {
+    let workspace = resolved_features("--workspace", "normal,dev");
+    for Package { name, .. } in packages() {
+        if BUILD_SUPPORT.contains(&name.as_str()) {
+            continue;
+        }
+        let alone = resolved_features(&format!("--package={name}"), "normal,dev");
+        let different: Vec<_> = alone.difference(&workspace).collect();
+        assert!(
+            different.is_empty(),
+            "`cargo test -p {name}` selects other features; add what is missing to crates/workspace-hack: {different:#?}"
+        );
+    }
+}
+
+#[test]
+fn test_features_stay_out_of_the_shipped_programs() {
+    let shipped = resolved_features("--workspace", "normal");
+    assert!(shipped.iter().any(|line| line.starts_with("tokio v")));
+    for line in shipped {
+        let (_, features) = line.rsplit_once('[').expect("a list of features");
+        let mut features = features.trim_end_matches(']').split(',');
+        assert!(
+            !features.any(|feature| ["test-util", "testing"].contains(&feature)),
+            "{line}"
+        );
     }
 }
 

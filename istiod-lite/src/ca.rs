@@ -19,7 +19,6 @@ mod origin;
 mod replicas;
 mod rotation;
 
-#[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
 mod ledger;

@@ -21,7 +21,7 @@ pub type Environment = BTreeMap<String, String>;
 
 /// What the user typed.
 #[derive(Debug, Clone, Default, Parser)]
-#[command(name = "istiod-lite", version, about = "The control plane of the mesh", long_about = None)]
+#[command(name = "istiod-lite", version = build_info::version!(), about = "The control plane of the mesh", long_about = None)]
 pub struct Arguments {
     /// Where the cluster's objects come from: `kubernetes`, its API server, or `dir:PATH`, a directory of manifests
     /// [SOURCE; kubernetes]

@@ -6,7 +6,6 @@
 //! Kubernetes, excluded namespaces, the agent's own pod), and asks the agent about everything else. No answer means no
 //! pod: a pod that may belong to the mesh never starts outside of it.
 
-#[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
 

@@ -21,6 +21,7 @@ use crate::probes::{Mode, Sources};
 #[derive(Debug, Parser)]
 #[command(
     name = "redirect",
+    version = build_info::version!(),
     about = "Brings the traffic of this node's pods to ztunnel",
     after_help = "`redirect preflight` says whether this node can do that, and what to change if not."
 )]

@@ -16,7 +16,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     Program {
-        name: ("waypoint", env!("CARGO_PKG_VERSION")),
+        name: ("waypoint", build_info::version!()),
         help,
         configure,
     }

@@ -219,7 +219,6 @@ fn any_hex<const DIGITS: usize>(text: &str) -> Option<u128> {
 }
 
 /// For a fuzz target: what is read is written so that it is read as the same.
-#[cfg(fuzzing)]
 #[doc(hidden)]
 pub fn check(headers: &HeaderMap, b3: bool) {
     let found = Context::read(headers);

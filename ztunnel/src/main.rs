@@ -20,7 +20,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     Program {
-        name: ("ztunnel", env!("CARGO_PKG_VERSION")),
+        name: ("ztunnel", build_info::version!()),
         help,
         configure,
     }

@@ -6,7 +6,6 @@
 //! over the socket, the worst that happens is that the connection is dropped and made anew. Running proxies never depend
 //! on it.
 
-#[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
 mod message;

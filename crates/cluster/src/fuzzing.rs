@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What hostile manifests and status files reach, without a directory around them.
 //!
-//! Built for the fuzz targets only.
+//! Only the fuzz targets call this.
 
 use std::path::Path;
 

@@ -33,7 +33,6 @@ pub mod overlay;
 pub mod status;
 mod watch;
 
-#[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
 

@@ -30,5 +30,4 @@ pub(crate) mod session;
 pub(crate) mod stream;
 pub(crate) mod tunnel;
 
-#[cfg(fuzzing)]
 pub(crate) mod fuzzing;

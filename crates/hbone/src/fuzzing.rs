@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What a hostile peer reaches: the headers of a request, and either end of a tunnel right behind TLS.
 //!
-//! Built for the fuzz targets only. The caller brings the runtime; nothing here waits for a peer that stays silent.
+//! Only the fuzz targets call this. The caller brings the runtime; nothing here waits for a peer that stays silent.
 
 use std::sync::Arc;
 

@@ -44,7 +44,6 @@ mod chunks;
 mod io;
 mod keepalive;
 
-#[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
 

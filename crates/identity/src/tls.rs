@@ -6,7 +6,6 @@
 //! names, sends one, or resumes a session (a resumed session would outlive the
 //! certificate it was made with).
 
-#[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
 mod reason;

@@ -267,7 +267,6 @@ impl Routes {
     }
 
     /// Answers what a client sends on a connection, over any byte stream.
-    #[cfg(fuzzing)]
     #[doc(hidden)]
     pub async fn converse_for_fuzzing<T: AsyncRead + AsyncWrite + Unpin>(self, socket: T) {
         let (_shutdown, drain) = crate::shutdown::channel();

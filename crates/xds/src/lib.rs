@@ -34,6 +34,5 @@ mod reading;
 mod client;
 pub use client::{BoxFuture, Client, Handler, Observer, Termination};
 
-#[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;

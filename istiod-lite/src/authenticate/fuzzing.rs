@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What hostile tokens, claims and key sets reach. Built for the fuzz targets only.
+//! What hostile tokens, claims and key sets reach. Only the fuzz targets call this.
 
 use std::time::SystemTime;
 

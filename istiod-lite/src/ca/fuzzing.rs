@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What hostile certificate requests reach. Built for the fuzz targets only.
+//! What hostile certificate requests reach. Only the fuzz targets call this.
 
 use super::csr;
 

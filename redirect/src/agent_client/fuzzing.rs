@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a hostile agent's answer reaches in the plugin. Built for the fuzz targets only.
+//! What a hostile agent's answer reaches in the plugin. Only the fuzz targets call this.
 
 use super::parse;
 

@@ -8,6 +8,12 @@ use std::process::ExitCode;
 const MAX_STDIN: u64 = 4 * 1024 * 1024;
 
 fn main() -> ExitCode {
+    // A container runtime passes no arguments.
+    let argument = std::env::args_os().nth(1);
+    if argument.is_some_and(|argument| argument == "--version" || argument == "-V") {
+        println!("redirect-cni {}", build_info::version!());
+        return ExitCode::SUCCESS;
+    }
     let environment = std::env::vars_os()
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
         .collect();

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What a container runtime's bytes reach in the plugin, up to the question to the agent.
 //!
-//! Built for the fuzz targets only.
+//! Only the fuzz targets call this.
 
 use std::collections::BTreeMap;
 

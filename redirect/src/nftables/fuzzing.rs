@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the kernel's replies reach. Built for the fuzz targets only.
+//! What the kernel's replies reach. Only the fuzz targets call this.
 
 use netlink_bindings::nftables::{
     OpGetchainDump, OpGetruleDump, OpGetsetDump, OpGetsetelemDump, OpGettableDump,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a hostile ztunnel reaches in the agent. Built for the fuzz targets only.
+//! What a hostile ztunnel reaches in the agent. Only the fuzz targets call this.
 
 use prost::Message as _;
 use proto::zds::ZdsHello;

@@ -153,9 +153,9 @@ pub(super) fn config_dump(shown: &Shown) -> AdminResponse {
         static_config: StaticConfig::now(shown.local.as_ref()),
         version: Version {
             version: env!("CARGO_PKG_VERSION"),
-            git_revision: env!("BUILD_GIT_REVISION"),
-            rust_version: env!("BUILD_RUST_VERSION"),
-            build_status: env!("BUILD_STATUS"),
+            git_revision: build_info::git_revision!(),
+            rust_version: build_info::rust_version!(),
+            build_status: build_info::build_status!(),
             build_profile: if cfg!(debug_assertions) {
                 "debug"
             } else {

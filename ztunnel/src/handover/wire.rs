@@ -64,7 +64,7 @@ pub fn hello() -> io::Result<Hello> {
         build: format!(
             "{} ({})",
             env!("CARGO_PKG_VERSION"),
-            env!("BUILD_GIT_REVISION")
+            build_info::git_revision!()
         ),
         netns: Some(proto::handover::Netns {
             dev: netns.dev,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What a hostile node agent reaches: packets, and the state of a connection that they come in.
 //!
-//! Built for the fuzz targets only.
+//! Only the fuzz targets call this.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;

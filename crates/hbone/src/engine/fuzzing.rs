@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The engine as a hostile peer reaches it: plaintext behind TLS, and records. Built for the fuzz targets only.
+//! The engine as a hostile peer reaches it: plaintext behind TLS, and records. Only the fuzz targets call this.
 
 use std::time::{Duration, Instant};
 

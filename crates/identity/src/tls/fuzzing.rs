@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What a hostile peer's certificate reaches: the verifiers of both ends, and the reader of a CA's answer.
 //!
-//! Built for the fuzz targets only.
+//! Only the fuzz targets call this.
 
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, UnixTime};
