@@ -19,7 +19,7 @@ mod ztunnels;
 
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 use serde_json::Value;
 use time::OffsetDateTime;
 
@@ -30,7 +30,7 @@ use self::ztunnels::{ISTIOD_ADMIN_PORT, Ztunnels};
 #[derive(Debug, Parser)]
 #[command(
     name = "ambient",
-    version,
+    version = build_info::version!(),
     about = "Asks an ambient mesh what it believes",
     arg_required_else_help = true
 )]
@@ -85,6 +85,9 @@ enum Command {
         after_help = "Examples:\n  ambient waypoint apply --namespace shop --enroll-namespace --wait\n  ambient waypoint status --all-namespaces\n  ambient waypoint delete waypoint --namespace shop"
     )]
     Waypoint(waypoint::Action),
+    /// Prints a shell completion script
+    #[command(after_help = "Example:\n  source <(ambient completion bash)")]
+    Completion { shell: clap_complete::Shell },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -148,6 +151,11 @@ fn main() -> ExitCode {
         },
         Command::Check { asked } => Ok(checked(&asked)),
         Command::Waypoint(action) => waypoint::run(action),
+        Command::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "ambient", &mut script);
+            Ok((String::from_utf8_lossy(&script).into(), ExitCode::SUCCESS))
+        }
     };
     match said {
         Ok((text, code)) => {

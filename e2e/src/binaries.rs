@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Builds the programs that the lab runs, so that no stale one is used.
+//! Locates the programs that the lab runs.
 //!
-//! One build at a time (a file lock), in the profile of this very executable and in its target directory. Cargo decides
-//! what is out of date, so a second call costs a moment.
+//! An installed `e2e` uses the programs beside it. One that runs from Cargo's target directory builds them first, in its own
+//! profile, so that no stale program is used. Cargo decides what is out of date, so a second call is quick.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ pub const PROGRAMS: [&str; 5] = [
 /// Where the sources were when this executable was built.
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// Builds the programs and says where they lie. `executable` is the `e2e` program; progress goes to standard error.
+/// The directory of the programs, built if necessary. `executable` is the `e2e` program; progress goes to standard error.
 pub fn build(environment: &Environment, executable: &Path) -> Result<PathBuf> {
     build_only(&PROGRAMS, environment, executable)
 }
@@ -35,13 +35,15 @@ pub fn build_only(
     environment: &Environment,
     executable: &Path,
 ) -> Result<PathBuf> {
+    if let Some(folder) = environment.bin_dir() {
+        let absolute = folder.canonicalize();
+        return absolute.with_context(|| format!("E2E_BIN_DIR={}", folder.display()));
+    }
     let folder = executable.parent().context("the folder of this program")?;
     let workspace = Path::new(WORKSPACE);
-    ensure!(
-        workspace.join("Cargo.toml").is_file(),
-        "the sources are no longer at {}; name the folder of built programs with --bin-dir",
-        workspace.display()
-    );
+    if !is_development_build(folder) {
+        return Ok(folder.to_owned());
+    }
     let target = folder.parent().context("the target directory")?;
     let _one_at_a_time = lock(&folder.join(".e2e-build.lock"))?;
     let mut command = Command::new(environment.cargo()?);
@@ -81,6 +83,14 @@ pub fn build_only(
         "building the mesh's programs failed ({status})"
     );
     Ok(folder.to_owned())
+}
+
+/// Whether `folder` is a profile's directory in which Cargo can rebuild the programs as they are. Static programs were built
+/// with flags that are not known here.
+fn is_development_build(folder: &Path) -> bool {
+    folder.join(".cargo-lock").exists()
+        && Path::new(WORKSPACE).join("Cargo.toml").is_file()
+        && !cfg!(target_feature = "crt-static")
 }
 
 fn lock(path: &Path) -> Result<File> {

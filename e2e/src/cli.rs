@@ -12,7 +12,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::Parser as _;
+use clap::{CommandFactory as _, Parser as _};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -138,6 +138,12 @@ fn run(cli: Cli) -> Result<ExitCode> {
                 true => ExitCode::SUCCESS,
                 false => ExitCode::FAILURE,
             })
+        }
+        Verb::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "e2e", &mut script);
+            std::io::stdout().write_all(&script).context("output")?;
+            Ok(ExitCode::SUCCESS)
         }
         Verb::Resolve(question) => {
             let answered = runtime()?.block_on(question.ask())?;

@@ -4,14 +4,27 @@
 
 pub mod chart;
 
-use std::path::Path;
-
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
 use crate::manifests::documents;
 
 const BASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/base");
+/// The files are embedded, so that an installed `e2e` needs no checkout.
+macro_rules! embedded {
+    ($($name:literal),* $(,)?) => {
+        &[$(($name, include_str!(concat!("../../deploy/base/", $name)))),*]
+    };
+}
+const FILES: &[(&str, &str)] = embedded![
+    "crds-traffic.yaml",
+    "crds.yaml",
+    "istiod-lite.yaml",
+    "kustomization.yaml",
+    "namespace.yaml",
+    "redirect.yaml",
+    "ztunnel.yaml",
+];
 /// What lists the others.
 pub const LIST: &str = "kustomization.yaml";
 
@@ -37,18 +50,6 @@ pub fn objects() -> Result<Vec<Value>> {
     Ok(files()?.into_iter().flat_map(|(_, found)| found).collect())
 }
 
-/// The names of all files that lie there.
-///
-/// # Errors
-/// There is no such folder.
-pub fn names() -> Result<Vec<String>> {
-    let entries = std::fs::read_dir(BASE).context(BASE)?;
-    let name = |entry: std::io::Result<std::fs::DirEntry>| {
-        Ok(entry?.file_name().to_string_lossy().into_owned())
-    };
-    entries.map(name).collect()
-}
-
 /// The pod that a Deployment or a DaemonSet makes, without a name.
 pub fn pod_of(workload: &Value) -> Option<Value> {
     let mut pod = workload["spec"].get("template")?.clone();
@@ -59,9 +60,9 @@ pub fn pod_of(workload: &Value) -> Option<Value> {
 }
 
 fn read(name: &str) -> Result<Vec<Value>> {
-    let path = Path::new(BASE).join(name);
-    let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    documents(&text).with_context(|| path.display().to_string())
+    let file = FILES.iter().find(|(embedded, _)| *embedded == name);
+    let (_, text) = file.with_context(|| format!("deploy/base/{name} is not embedded in e2e"))?;
+    documents(text).with_context(|| format!("deploy/base/{name}"))
 }
 
 #[cfg(test)]
@@ -79,7 +80,10 @@ mod tests {
             })
             .collect();
         listed.push(LIST.to_owned());
-        let mut there = names().unwrap();
+        let mut there: Vec<String> = std::fs::read_dir(BASE)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
         listed.sort_unstable();
         there.sort_unstable();
         assert_eq!(there, listed);

@@ -58,6 +58,11 @@ impl Environment {
         )
     }
 
+    /// `E2E_BIN_DIR`: a directory with the mesh's programs, built already. It is the default of `--bin-dir`.
+    pub fn bin_dir(&self) -> Option<PathBuf> {
+        self.value("E2E_BIN_DIR").map(PathBuf::from)
+    }
+
     /// Envoy's binary, for the tests that speak with it.
     pub fn envoy(&self) -> Option<PathBuf> {
         self.value("ENVOY").map(PathBuf::from)
@@ -68,7 +73,7 @@ impl Environment {
         self.value("HBONE_ENGINE").unwrap_or("own")
     }
 
-    /// A folder with kube-apiserver and etcd that is to be used instead of the one that `e2e/kubernetes/build` fills.
+    /// A folder with kube-apiserver and etcd that is to be used instead of the one that `scripts/tools` fills.
     pub fn kubernetes_assets(&self) -> Option<PathBuf> {
         self.value("KUBEBUILDER_ASSETS").map(PathBuf::from)
     }

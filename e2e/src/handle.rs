@@ -101,6 +101,8 @@ impl Lab {
             command.arg("--keep");
         }
         if start.api_server {
+            // Installed from here: the lab has no route to the outside.
+            command.env("KUBEBUILDER_ASSETS", crate::tools::servers(environment)?);
             command.arg("--api-server");
         }
         // A group of its own: an interrupt from the terminal ends the lab by its lifeline, in order.

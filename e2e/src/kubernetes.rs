@@ -9,14 +9,12 @@
 //! ```
 
 mod admin;
-mod assets;
 mod certificates;
 mod cluster;
 mod gate;
 mod server;
 
 pub use admin::{Admin, End, TokenRequest, definition, path};
-pub use assets::assets;
 pub use cluster::{Cluster, Write};
 pub use gate::Gate;
 pub use server::{API_SERVER, Terms};

@@ -21,6 +21,7 @@
 //! - [`plane`]: the control plane by itself, and its clients
 //! - [`conformance`]: what any authority of the mesh has to refuse
 //! - [`deploy`]: what is applied to a real cluster, [`clients`]: and by which programs
+//! - [`binaries`], [`tools`]: where the programs of the mesh and of Kubernetes are
 //! - [`bench`]: measurements that can be repeated
 //! - [`access_log`], [`telemetry`]: what the proxies say they did
 //! - [`manifests`], [`topology`], [`state`], [`tokens`], [`network`], [`namespaces`], [`launch`], [`lifeline`]: what all that stands on
@@ -56,6 +57,7 @@ pub mod state;
 pub mod status;
 pub mod telemetry;
 pub mod tokens;
+pub mod tools;
 pub mod topology;
 pub mod tour;
 pub mod traffic;

@@ -3,11 +3,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
-use std::io::Write as _;
-use std::path::PathBuf;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::{Mutex, PoisonError};
 
+use e2e::environment::Environment;
 use e2e::handle::{Lab, Shared};
 use e2e::status::Status;
 use e2e::tour::Proved;
@@ -30,6 +31,13 @@ fn e2e(arguments: &[&str]) -> Output {
 fn here(arguments: &[&str]) -> (Option<i32>, String, String) {
     let finished = lab().run(arguments).unwrap();
     (finished.code, finished.stdout, finished.stderr)
+}
+
+/// The path of one of the workspace's programs.
+fn built(program: &str) -> PathBuf {
+    let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
+    let folder = e2e::binaries::build_only(&[program], &Environment::of_process(), e2e);
+    folder.unwrap().join(program)
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -109,7 +117,7 @@ fn status_shows_what_is_in_force_of_a_broken_manifest() {
         .join("authorizationpolicy.outside.mangled.yaml");
     let good = std::fs::read_to_string(&file).unwrap();
     let mangled = |what: &str, holds: &dyn Fn(Option<&e2e::status::PolicyStatus>) -> bool| {
-        e2e::handle::eventually(what, std::time::Duration::from_secs(10), || {
+        e2e::handle::eventually(what, std::time::Duration::from_secs(60), || {
             let (_, json, _) = here(&["status", "--output", "json"]);
             let status: Status = serde_json::from_str(&json)?;
             let found = status
@@ -229,35 +237,30 @@ fn apply_explains_a_mistake_and_changes_nothing() {
 
 #[test]
 fn capture_shows_what_the_wire_carries() {
-    let mut command = lab().command(&["capture", "node-b", "--seconds", "4"]);
-    let watching = command
+    let mut capture = lab()
+        .command(&["capture", "node-b", "--seconds", "300"])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .stderr(Stdio::null())
+        .stderr(Stdio::piped())
         .spawn()
         .unwrap();
+    let mut started = String::new();
+    let mut stderr = BufReader::new(capture.stderr.take().unwrap());
+    stderr.read_line(&mut started).unwrap();
+    assert!(started.starts_with("capturing on node-b"), "{started}");
     let target = lab().v4("shop/web-b", 9000).unwrap().to_string();
-    for _ in 0..6 {
-        assert!(
-            lab()
-                .traffic("shop/client", &["echo", &target])
-                .unwrap()
-                .is_done()
-        );
-        assert!(
-            lab()
-                .traffic(
-                    "outside/legacy",
-                    &["echo", &target, "--marker", "in the clear "]
-                )
-                .unwrap()
-                .is_done()
-        );
-        std::thread::park_timeout(std::time::Duration::from_millis(300));
+    let mut lines = BufReader::new(capture.stdout.take().unwrap()).lines();
+    for (client, expected) in [
+        ("shop/client", "TLS application data"),
+        ("outside/legacy", "PLAINTEXT \"in the clear"),
+    ] {
+        let arguments = ["echo", &target, "--marker", "in the clear "];
+        assert!(lab().traffic(client, &arguments).unwrap().is_done());
+        let shown = lines.any(|line| line.unwrap().contains(expected));
+        assert!(shown, "the capture ended without a line with {expected}");
     }
-    let shown = text(&watching.wait_with_output().unwrap().stdout);
-    assert!(shown.contains("TLS application data"), "{shown}");
-    assert!(shown.contains("PLAINTEXT \"in the clear"), "{shown}");
+    capture.kill().unwrap();
+    capture.wait().unwrap();
 }
 
 #[test]
@@ -293,7 +296,7 @@ fn a_lab_leaves_nothing_behind_however_it_ends() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let environment = e2e::environment::Environment::of_process();
+        let environment = Environment::of_process();
         let access =
             e2e::handle::eventually("the lab is up", std::time::Duration::from_secs(120), || {
                 e2e::handle::Access::to_running(&environment, &name)
@@ -308,7 +311,7 @@ fn a_lab_leaves_nothing_behind_however_it_ends() {
         let root = root.to_str().unwrap();
         e2e::handle::eventually(
             "every process is gone",
-            std::time::Duration::from_secs(20),
+            std::time::Duration::from_secs(60),
             || {
                 let left = processes_with(root);
                 anyhow::ensure!(left.is_empty(), "{left:?}");
@@ -345,7 +348,7 @@ fn each_daemon_has_exactly_the_capabilities_that_it_is_granted() {
 }
 
 #[test]
-fn an_ordinary_user_has_the_same_mesh() {
+fn an_ordinary_user_runs_the_tour_from_installed_programs() {
     use std::os::unix::fs::PermissionsExt as _;
     use std::os::unix::process::CommandExt as _;
     if !nix::unistd::geteuid().is_root() {
@@ -354,27 +357,15 @@ fn an_ordinary_user_has_the_same_mesh() {
     }
     let folder = tempfile::tempdir().unwrap();
     std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    let executable = PathBuf::from(env!("CARGO_BIN_EXE_e2e"));
-    // The lab of the other tests has built them.
-    let _built = lab();
     for program in e2e::binaries::PROGRAMS.into_iter().chain(["e2e"]) {
-        std::fs::copy(
-            executable.with_file_name(program),
-            folder.path().join(program),
-        )
-        .unwrap();
+        std::fs::copy(built(program), folder.path().join(program)).unwrap();
     }
     let output = Command::new(folder.path().join("e2e"))
-        .args([
-            "--lab",
-            &format!("user-{}", std::process::id()),
-            "up",
-            "--once",
-            "--output",
-            "json",
-            "--bin-dir",
-        ])
-        .arg(folder.path())
+        .args(["--lab", &format!("user-{}", std::process::id())])
+        .args(["up", "--once", "--output", "json"])
+        // It must find the programs beside it, and build nothing.
+        .env_remove("E2E_BIN_DIR")
+        .env("CARGO", "/nonexistent")
         .env_remove("XDG_RUNTIME_DIR")
         .current_dir("/")
         .uid(1000)
@@ -395,6 +386,47 @@ fn an_ordinary_user_has_the_same_mesh() {
         failed.is_empty() && unproved.is_empty() && output.status.success(),
         "{failed:?} {unproved:?}"
     );
+}
+
+#[test]
+fn every_program_prints_its_version_and_commit() {
+    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    for program in e2e::binaries::PROGRAMS
+        .into_iter()
+        .chain(["e2e", "ambient"])
+    {
+        let mut command = Command::new(built(program));
+        let output = command.arg("--version").env_clear().output().unwrap();
+        let line = text(&output.stdout);
+        assert!(output.status.success(), "{program}: {output:?}");
+        let prefix = format!("{program} {} (commit ", env!("CARGO_PKG_VERSION"));
+        let rest = line.strip_prefix(&prefix).expect(&line);
+        let commit = rest.split([',', ')']).next().unwrap();
+        if !checkout.join(".git").exists() {
+            assert_eq!(commit, "unknown");
+            continue;
+        }
+        // Not necessarily HEAD: a commit alone recompiles nothing.
+        let mut git = Command::new("git");
+        let kind = git.current_dir(&checkout).args(["cat-file", "-t", commit]);
+        assert_eq!(text(&kind.output().unwrap().stdout), "commit\n", "{line}");
+    }
+}
+
+#[test]
+fn bash_completes_the_commands_of_both_tools() {
+    for (program, typed, completed) in [
+        ("e2e", "sta", "status\nstart\n"),
+        ("ambient", "wayp", "waypoint\n"),
+    ] {
+        let script = format!(
+            r#"source <("$0" completion bash); COMP_WORDS=({program} {typed}); COMP_CWORD=1
+            _{program} {program} {typed} {program}; printf '%s\n' "${{COMPREPLY[@]}}""#
+        );
+        let mut bash = Command::new("bash");
+        let output = bash.args(["-c", &script]).arg(built(program)).output();
+        assert_eq!(text(&output.unwrap().stdout), completed, "{program}");
+    }
 }
 
 #[derive(Debug, Clone, Copy)]

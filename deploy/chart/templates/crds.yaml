@@ -1,5 +1,5 @@
 {{- if .Values.crds }}
-# Made of deploy/base/crds.yaml: `BLESS=1 cargo test -p e2e --features as-tested --lib chart` writes this file.
+# Made of deploy/base/crds.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # Istio's kinds that say who may connect, and what there is besides the cluster's own services: those that the control plane
 # reads and no more. A cluster that has Istio's own definitions keeps them (README.md). Made from the types of

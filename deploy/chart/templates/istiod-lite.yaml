@@ -1,4 +1,4 @@
-# Made of deploy/base/istiod-lite.yaml: `BLESS=1 cargo test -p e2e --features as-tested --lib chart` writes this file.
+# Made of deploy/base/istiod-lite.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The control plane. Its names are Istio's, since proxies, tools and dashboards look for them.
 apiVersion: v1

@@ -1,4 +1,4 @@
-# Made of deploy/base/redirect.yaml: `BLESS=1 cargo test -p e2e --features as-tested --lib chart` writes this file.
+# Made of deploy/base/redirect.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The node agent, in the place of Istio's istio-cni and under its names: its plugin lets no pod wait for a pod that is
 # called istio-cni-node-.

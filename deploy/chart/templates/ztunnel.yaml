@@ -1,4 +1,4 @@
-# Made of deploy/base/ztunnel.yaml: `BLESS=1 cargo test -p e2e --features as-tested --lib chart` writes this file.
+# Made of deploy/base/ztunnel.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The node's proxy. It asks the API server for nothing, so its account has no role.
 apiVersion: v1

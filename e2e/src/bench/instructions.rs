@@ -5,7 +5,7 @@
 //! change of ours. Each piece of work is run a few times and many times, and the difference counts. Left out is what
 //! chooses its code by the processor it finds: the ciphers of AWS-LC, and libraries of the system.
 //!
-//! The programs are those of the gate's own tests (profile dev, optimised a little): nothing is built for this alone.
+//! The programs are those of the tests (profile dev, not incremental): nothing is built for this alone.
 
 mod callgrind;
 

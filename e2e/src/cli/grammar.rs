@@ -20,7 +20,7 @@ use crate::{conformance, gateway, hostile, native, peers};
 /// A real two-node ambient mesh on this machine: every node and pod is a network namespace, every program the one that
 /// a cluster runs.
 #[derive(Debug, Parser)]
-#[command(name = "e2e", version, max_term_width = 110, after_help = AFTER_HELP)]
+#[command(name = "e2e", version = build_info::version!(), max_term_width = 110, after_help = AFTER_HELP)]
 pub(super) struct Cli {
     /// Which lab is meant; each name is a lab of its own
     #[arg(long, global = true, default_value = "default", value_name = "NAME")]
@@ -141,13 +141,16 @@ pub(super) enum Verb {
     Resolve(Resolve),
     /// Dial a pod's tunnel port with a certificate of the mesh and report the certificate it shows
     Peer(peers::Peer),
-    /// Measure, and say whether the bounds hold (programs of a release build: see e2e/bench/README.md)
+    /// Measure, and say whether the bounds hold (programs of the `dist` or `release` profile: see e2e/bench/README.md)
     #[command(subcommand)]
     Bench(Bench),
     /// Ask the control plane for a certificate with somebody's token and report the answer
     Certificate(peers::Certificate),
     /// Try whether a certificate authority, ours or another, refuses what it has to; status 0 if it does
     Conformance(conformance::Authority),
+    /// Print a shell completion script
+    #[command(after_help = "Example:\n  source <(e2e completion bash)")]
+    Completion { shell: clap_complete::Shell },
 
     #[command(hide = true)]
     EnterLab(LabOptions),
@@ -192,7 +195,7 @@ pub(super) struct Up {
     /// Leave logs and manifests behind when the lab ends
     #[arg(long)]
     pub(super) keep: bool,
-    /// Use the programs in this folder and build nothing
+    /// Use the programs in this folder and build nothing [default: E2E_BIN_DIR, else the folder of this program]
     #[arg(long, value_name = "DIR")]
     pub(super) bin_dir: Option<PathBuf>,
     /// Which clusters there are; nothing is proved of two networks here, `cargo test -p e2e --test networks` does
@@ -203,7 +206,7 @@ pub(super) struct Up {
         conflicts_with = "once"
     )]
     pub(super) layout: Layout,
-    /// Keep the cluster's objects in a real API server, with Kubernetes' controllers (e2e/kubernetes/build brings them)
+    /// Keep the cluster's objects in a real API server, with Kubernetes' controllers (installed on first use, or from KUBEBUILDER_ASSETS)
     #[arg(long)]
     pub(super) api_server: bool,
     /// Start without proving anything

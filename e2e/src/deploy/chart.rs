@@ -12,7 +12,7 @@ use super::BASE;
 pub const TEMPLATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart/templates");
 /// Those that are of no file of the base.
 pub const OWN: [&str; 2] = ["NOTES.txt", "namespace.yaml"];
-const COMMAND: &str = "BLESS=1 cargo test -p e2e --features as-tested --lib chart";
+const COMMAND: &str = "BLESS=1 cargo test -p e2e --lib chart";
 
 /// A file of the base, and what becomes of some of its lines.
 struct Template {
@@ -214,7 +214,7 @@ fn with_image(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{files, names};
+    use super::super::{FILES, files};
     use super::*;
 
     #[test]
@@ -247,7 +247,7 @@ mod tests {
         for (name, _) in files().unwrap() {
             assert!(in_chart.contains(&name.as_str()), "{name}");
         }
-        assert!(names().unwrap().len() >= TEMPLATED.len());
+        assert!(FILES.len() >= TEMPLATED.len());
     }
 
     #[test]

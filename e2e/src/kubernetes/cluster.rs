@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::admin::Admin;
-use super::assets::assets;
 use super::certificates::{USERS, kubeconfig, kubeconfig_by_token};
 use super::gate::Gate;
 use super::server::{AUDIT, ISSUER, Server, Terms};
@@ -67,7 +66,7 @@ impl Cluster {
     }
 
     async fn begin(folder: Folder, terms: Terms) -> Result<Self> {
-        let programs = assets(&Environment::of_process())?;
+        let programs = crate::tools::servers(&Environment::of_process())?;
         let server = Server::start(&programs, folder.path(), terms).await?;
         let address = server.terms.address;
         let gate = Gate::to(address).await?;

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use tokio::process::{Child, Command};
 
-use super::assets::COMMAND;
 use super::certificates;
 use crate::plane::{free_port, get};
 
@@ -113,7 +112,7 @@ impl Server {
         let program = self.programs.join(CONTROLLER_MANAGER);
         ensure!(
             program.is_file(),
-            "no {CONTROLLER_MANAGER} in {}: run {COMMAND}, and leave KUBEBUILDER_ASSETS unset if its folder has none",
+            "no {CONTROLLER_MANAGER} in {}: add it there, or unset KUBEBUILDER_ASSETS",
             self.programs.display()
         );
         let file =

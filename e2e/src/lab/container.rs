@@ -31,7 +31,7 @@ impl Programs {
         let path = self.bin_dir.join(name);
         if !path.is_file() {
             bail!(
-                "there is no program {}; build it with `cargo build --bins`",
+                "there is no program {}; install all programs into one directory, or build them with `cargo build --bins`",
                 path.display()
             );
         }

@@ -30,7 +30,7 @@ pub fn markdown(results: &Results) -> String {
     if let Some(link) = &results.link {
         let _ = writeln!(text, "Between the nodes: `{link}`.\n");
     }
-    if machine.profile != "release" {
+    if !machine.ran_optimized_programs() {
         text.push_str(
             "**Not of a release build: this shows how it is measured, and nothing about speed.**\n\n",
         );

@@ -34,6 +34,13 @@ pub struct Machine {
     pub profile: String,
 }
 
+impl Machine {
+    /// Whether the programs are of an optimized profile, so that their figures mean something.
+    pub fn ran_optimized_programs(&self) -> bool {
+        matches!(self.profile.as_str(), "release" | "dist")
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contestant {
     pub name: String,

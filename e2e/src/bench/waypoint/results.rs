@@ -64,7 +64,7 @@ impl Results {
         let own = own.filter(|sample| sample.contestant == OURS);
         let errors: u64 = own.map(|sample| sample.errors).sum();
         let met = self.aims().iter().all(|aim| aim.holds);
-        errors == 0 && (met || self.machine.profile != "release")
+        errors == 0 && (met || !self.machine.ran_optimized_programs())
     }
 
     /// Each work that was measured: connections and routes.
@@ -176,7 +176,7 @@ impl Results {
             self.rounds,
             self.seconds
         );
-        if machine.profile != "release" {
+        if !machine.ran_optimized_programs() {
             text.push_str("**Not of a release build: this shows how it is measured, and nothing about speed.**\n\n");
         }
         text.push_str("| connections | routes | | requests/s | CPU for 10,000 | p50 | p99 | errors |\n|---|---|---|---|---|---|---|---|\n");

@@ -1,0 +1,74 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Locates etcd, the Kubernetes servers, kubectl and helm. In a checkout, `scripts/tools` installs them on first use.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use crate::environment::Environment;
+
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/tools");
+const SERVERS: [&str; 2] = ["etcd", "kube-apiserver"];
+
+/// The directory with `etcd` and `kube-apiserver`: `KUBEBUILDER_ASSETS` if it is set, else [`installed`].
+///
+/// # Errors
+/// A program is missing and cannot be installed.
+pub fn servers(environment: &Environment) -> Result<PathBuf> {
+    let Some(directory) = environment.kubernetes_assets() else {
+        return installed();
+    };
+    match SERVERS.iter().find(|name| !directory.join(name).is_file()) {
+        Some(name) => bail!("KUBEBUILDER_ASSETS={}: no {name}", directory.display()),
+        None => Ok(directory),
+    }
+}
+
+/// The directory with all of the programs, at the pinned versions. Installs them if they are missing.
+///
+/// # Errors
+/// The checkout is gone, or the installation fails. The script prints the cause to standard error.
+pub fn installed() -> Result<PathBuf> {
+    static DIRECTORY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    let directory = DIRECTORY.get_or_init(|| install().map_err(|error| format!("{error:#}")));
+    directory.clone().map_err(anyhow::Error::msg)
+}
+
+fn install() -> Result<PathBuf> {
+    ensure!(
+        Path::new(SCRIPT).is_file(),
+        "set KUBEBUILDER_ASSETS to a directory with etcd, kube-apiserver and kube-controller-manager \
+         (in a checkout, scripts/tools installs them and prints the directory)"
+    );
+    let output = Command::new(SCRIPT)
+        .stdin(Stdio::null())
+        .stderr(Stdio::inherit())
+        .output()
+        .with_context(|| format!("cannot run {SCRIPT}"))?;
+    ensure!(
+        output.status.success(),
+        "scripts/tools could not install the Kubernetes programs ({})",
+        output.status
+    );
+    Ok(String::from_utf8(output.stdout)?.trim_end().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubebuilder_assets_takes_precedence_and_must_be_complete() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().display().to_string();
+        let environment = Environment::new([("KUBEBUILDER_ASSETS".to_owned(), path)]);
+        for program in SERVERS {
+            let error = servers(&environment).unwrap_err().to_string();
+            assert!(error.ends_with(&format!("no {program}")), "{error}");
+            std::fs::write(folder.path().join(program), "").unwrap();
+        }
+        assert_eq!(servers(&environment).unwrap(), folder.path());
+    }
+}
