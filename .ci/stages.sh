@@ -1,0 +1,32 @@
+# shellcheck shell=bash
+# Shared by .ci/run and .ci/full: runs stages and reports the time each one took.
+
+export CARGO_TERM_COLOR=never RUST_BACKTRACE=1 PATH=$PATH:/usr/sbin:/usr/local/go/bin
+times=()
+
+# Runs the command in a subshell that stops at its first error, and ends the script if it fails.
+stage() { # name, command...
+  local name=$1 start=$SECONDS status
+  shift
+  echo "=== $name: $*"
+  # Bash ignores `set -e` inside a condition, so the status is read afterwards.
+  set +e
+  (
+    set -e
+    "$@"
+  )
+  status=$?
+  set -e
+  if [ "$status" != 0 ]; then
+    echo "=== $name: FAILED after $((SECONDS - start)) s"
+    exit 1
+  fi
+  times+=("$(printf '%-10s %5d s' "$name" $((SECONDS - start)))")
+  echo "=== $name: ok, $((SECONDS - start)) s; $SECONDS s so far"
+}
+
+print_times() {
+  printf '\n=== stages\n'
+  printf '%s\n' "${times[@]}"
+  printf '%-10s %5d s\n' total "$SECONDS"
+}
