@@ -100,7 +100,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let hostnames = Hostnames::new(Arc::clone(&upstreams), ipv6, metrics.clone());
     tokio::spawn(async move { upstreams.follow().await });
     let on_demand = match config.following {
-        Following::OnDemand => Some(OnDemand::new(metrics.clone())),
+        Following::OnDemand => Some(OnDemand::new(metrics.clone(), config.config_wait.on_demand)),
         Following::Everything => None,
     };
     let demand = on_demand.as_ref().map(OnDemand::demand);
@@ -125,6 +125,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             hbone: config.hbone.clone(),
             baggage: config.baggage,
             decisions: config.decisions,
+            config_wait: config.config_wait,
             limits: limits(&config)?,
         },
     });

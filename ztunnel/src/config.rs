@@ -41,6 +41,7 @@ pub struct Config {
     /// None: no control plane, the local file is the whole mesh.
     pub xds: Option<Endpoint>,
     pub following: Following,
+    pub config_wait: ConfigWait,
     pub ca: Endpoint,
     pub token: Token,
     pub secret_ttl: Duration,
@@ -132,6 +133,21 @@ pub struct Handover {
     pub socket: Option<PathBuf>,
     /// How long the relieved process may carry what is open.
     pub deadline: Duration,
+    /// How long the replaced process stays ready to resume if its successor fails.
+    pub probation: Duration,
+    /// How long after the probation the replaced process keeps the state that only new connections need.
+    pub trim_delay: Duration,
+}
+
+/// How long a connection waits for configuration that has not arrived yet.
+#[derive(Debug, Clone, Copy)]
+pub struct ConfigWait {
+    /// For the workload of its local pod.
+    pub workload: Duration,
+    /// For the workload and certificate of a new pod, counted from when the node agent added the pod.
+    pub new_pod: Duration,
+    /// For all its on-demand lookups.
+    pub on_demand: Duration,
 }
 
 /// How pods are learned of and which sockets are opened inside them.
@@ -256,6 +272,11 @@ impl Config {
             node,
             xds,
             following,
+            config_wait: ConfigWait {
+                workload: reader.duration("WORKLOAD_WAIT_TIMEOUT"),
+                new_pod: reader.duration("NEW_POD_WAIT_TIMEOUT"),
+                on_demand: reader.duration("XDS_ON_DEMAND_TIMEOUT"),
+            },
             ca,
             token: read::token(&mut reader),
             secret_ttl: reader.duration("SECRET_TTL"),

@@ -7,7 +7,7 @@
 //!    a pod of the agent's: its listeners? ──────►    the very sockets; from here on both accept
 //!    ready: the process's own listeners? ───────►    admin, metrics, readiness
 //!    serving ───────────────────────────────────►    accepts no more; nothing was refused in between
-//!                                                    PROBATION: should the successor die, it goes on as before
+//!                                                    probation: should the successor die, it goes on as before
 //!        ◄──────────────────────────── reports ──    lingers: what is open ends by itself, or at the deadline
 //! ```
 //! Sockets are passed by descriptor: connections that wait in a listener's queue wait for whoever accepts next. The
@@ -25,6 +25,3 @@ pub use self::lingering::{Predecessors, ReportView, linger};
 pub use self::predecessor::Predecessor;
 pub use self::sockets::Sockets;
 pub use self::wire::{HandoverError, hello};
-
-/// How long a predecessor stands ready to go on where its successor fails.
-pub const PROBATION: std::time::Duration = std::time::Duration::from_secs(10);

@@ -2,7 +2,7 @@
 //! Learns what a connection needs before it is decided on, where this node doesn't follow the whole mesh.
 //!
 //! In: the pure list of what is needed ([`crate::route::needs`]). Out: a mesh state that holds the answers, or a refusal:
-//! what the control plane has not said is not guessed. A connection waits [`PATIENCE`] at most; where there was an answer
+//! what the control plane has not said is not guessed. A connection waits for a limited time; where there was an answer
 //! before, it is used once the wait for a fresh one is over.
 
 use std::sync::Arc;
@@ -17,8 +17,6 @@ use crate::failure::Failure;
 use crate::mesh_state::MeshState;
 use crate::route::needs::{Held, Needs};
 
-/// How long a connection waits for all that it needs.
-const PATIENCE: Duration = Duration::from_secs(5);
 /// An answer that nothing is there is asked for again after this long: not every control plane tells of what comes later.
 const ASK_AGAIN: Duration = Duration::from_secs(10);
 /// A service, its waypoint, the gateway to that, and its service: more steps lead nowhere.
@@ -35,17 +33,20 @@ pub enum Unlearned {
 
 pub struct OnDemand {
     demand: Demand,
+    /// How long a connection waits for all that it needs.
+    timeout: Duration,
     metrics: Metrics,
 }
 
 impl OnDemand {
-    pub fn new(metrics: Metrics) -> Self {
+    pub fn new(metrics: Metrics, timeout: Duration) -> Self {
         metrics.describe(
             "culvert_on_demand_lookups_total",
             "Questions to the control plane that connections waited for, by outcome (unstable)",
         );
         Self {
             demand: Demand::new(),
+            timeout,
             metrics,
         }
     }
@@ -61,7 +62,7 @@ impl OnDemand {
         mesh: &MeshState,
         needs: impl Fn(&Store) -> Needs,
     ) -> Result<(), Failure> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + self.timeout;
         for _ in 0..STEPS {
             let missing = self.missing(&needs(&mesh.read()));
             if missing.is_empty() {
@@ -81,7 +82,7 @@ impl OnDemand {
                     (Err(_), Answered::Before) => self.count("stale"),
                     (Err(_), Answered::Never) => {
                         self.count("timeout");
-                        return Err(refused(Unlearned::Timeout(PATIENCE)));
+                        return Err(refused(Unlearned::Timeout(self.timeout)));
                     }
                 }
             }
@@ -140,6 +141,8 @@ mod tests {
     use mesh::Workload;
 
     use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(5);
     use crate::route::needs;
 
     fn needs(store: &Store) -> Needs {
@@ -152,14 +155,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_an_answer_a_connection_is_refused_after_a_while() {
-        let on_demand = OnDemand::new(Metrics::default());
+        let on_demand = OnDemand::new(Metrics::default(), TIMEOUT);
         let mesh = MeshState::new(Store::new(None));
         let started = Instant::now();
         let refused = on_demand
             .learn(&mesh, needs)
             .await
             .expect_err("nobody answers");
-        assert_eq!(started.elapsed(), PATIENCE);
+        assert_eq!(started.elapsed(), TIMEOUT);
         assert_eq!(
             refused.to_string(),
             "cannot learn what /10.0.0.9 is: the control plane has not answered within 5s"
@@ -169,7 +172,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_not_needed_is_not_waited_for() {
-        let on_demand = OnDemand::new(Metrics::default());
+        let on_demand = OnDemand::new(Metrics::default(), TIMEOUT);
         let mesh = MeshState::new(Store::new(None));
         on_demand.wonder(&mesh, needs);
         let nothing = on_demand.learn(&mesh, |_| Needs::default()).await;

@@ -50,7 +50,7 @@ use self::entrance::Entrance;
 pub use self::local_pods::LocalPods;
 pub use self::near_ends::NearEnds;
 pub use self::proxies::{PodState, Proxies, Remaining};
-use crate::config::{Baggage, DecisionLog, InPod, SameNode, Socks5, Tcp};
+use crate::config::{Baggage, ConfigWait, DecisionLog, InPod, SameNode, Socks5, Tcp};
 use crate::connections::{Connections, InboundFacts, Stopped};
 use crate::dns::{self, Resolver};
 use crate::endpoints::Endpoints;
@@ -70,9 +70,6 @@ use ops::workers::{Expected, Place, WorkerId, Workers};
 
 /// How long a pod that is removed may take to tell its peers. Its runtime waits for it.
 const FAREWELL: Duration = Duration::from_millis(250);
-/// A pod that starts is here before the control plane has told of it, and its first connections wait so long for that
-/// and for its certificate. From then on it is as any other.
-const YOUTH: Duration = Duration::from_secs(15);
 
 /// What all pods share.
 pub struct Shared {
@@ -118,6 +115,7 @@ pub struct Settings {
     pub hbone: hbone::Config,
     pub baggage: Baggage,
     pub decisions: DecisionLog,
+    pub config_wait: ConfigWait,
     pub limits: Limits,
 }
 
@@ -222,7 +220,10 @@ impl PodProxy {
             netns: pod.netns.clone(),
             held,
             started,
-            certificates: Arc::new(Patient::new(shared.certificates.clone(), started + YOUTH)),
+            certificates: Arc::new(Patient::new(
+                shared.certificates.clone(),
+                started + shared.settings.config_wait.new_pod,
+            )),
             connections: Connections::new(workers),
             gates: Gates::new(shared.settings.limits),
             source,

@@ -5,7 +5,6 @@
 //! and a future that ends when this process has nothing left to do. What passes between processes is in [`crate::handover`].
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use proto::handover::Hello;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::config::{Config, Ports};
+use crate::config::{Config, Handover, Ports};
 use crate::handover::{Giver, Predecessor, Predecessors, Sockets, Successor, hello, linger};
 use crate::mesh_state::MeshState;
 use crate::operators::{Operators, Tables};
@@ -31,8 +30,6 @@ use crate::proxy::Proxies;
 const LINE: &str = "predecessor";
 /// How often it is looked whether everything is ready to be taken over.
 const LOOK: Duration = Duration::from_millis(20);
-/// So long after the probation, in which nothing was accepted either, no connection is still being opened.
-const SETTLED: Duration = Duration::from_secs(20);
 
 /// What the relieved process goes on carrying, and what it can do without.
 pub struct Carried {
@@ -46,8 +43,7 @@ pub struct Carried {
 pub type OpenPorts = Arc<Mutex<Option<Operators>>>;
 
 pub struct Succession {
-    socket: Option<PathBuf>,
-    deadline: Duration,
+    config: Handover,
     hello: Hello,
     predecessor: Option<Arc<Predecessor>>,
     predecessors: Arc<Predecessors>,
@@ -71,8 +67,7 @@ impl Succession {
     ) -> anyhow::Result<Self> {
         let hello = hello().context("cannot tell the own network namespace")?;
         let own = Netns::current()?.id();
-        let socket = config.handover.socket.clone();
-        let predecessor = match &socket {
+        let predecessor = match &config.handover.socket {
             Some(socket) => match Predecessor::meet(socket, hello.clone()).await {
                 Ok(found) => found,
                 Err(error) => {
@@ -84,8 +79,7 @@ impl Succession {
         };
         let (relieved, _) = ops::shutdown::channel();
         let succession = Self {
-            socket,
-            deadline: config.handover.deadline,
+            config: config.handover.clone(),
             hello,
             predecessor: predecessor.map(Arc::new),
             predecessors,
@@ -138,7 +132,7 @@ impl Succession {
         let successor = giver.until_relieved(&estate).await;
         // The ports are the successor's alone from here on.
         drop(self.operators.lock().take());
-        info!(successor = successor.pid, limit = ?self.deadline, "relieved; what is open is carried to its end");
+        info!(successor = successor.pid, limit = ?self.config.deadline, "relieved; what is open is carried to its end");
         self.relieved.start();
         self.carry_to_the_end(&successor, carried).await;
         Ok(())
@@ -200,8 +194,8 @@ impl Succession {
 
     /// None where no process can take over from this one.
     fn giver(&self) -> Option<Giver> {
-        let socket = self.socket.as_ref()?;
-        match Giver::bind(socket, self.hello.clone()) {
+        let socket = self.config.socket.as_ref()?;
+        match Giver::bind(socket, self.hello.clone(), self.config.probation) {
             Ok(giver) => Some(giver),
             Err(error) => {
                 warn!(%error, socket = %socket.display(), "no handover to the next process");
@@ -212,16 +206,18 @@ impl Succession {
 
     async fn carry_to_the_end(&self, successor: &Successor, carried: Carried) {
         let proxies = Arc::clone(&carried.proxies);
-        let telling = linger(successor, self.deadline, &self.hello.build, || {
+        let telling = linger(successor, self.config.deadline, &self.hello.build, || {
             proxies.carried()
         });
         let slimming = async {
-            sleep(SETTLED).await;
+            // By then no connection is still being opened.
+            sleep(self.config.trim_delay).await;
             carried.slim_down();
+            info!("dropped the state that only new connections need");
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = carried.proxies.drain(self.deadline) => {}
+            () = carried.proxies.drain(self.config.deadline) => {}
             () = telling => {}
             () = slimming => {}
         }

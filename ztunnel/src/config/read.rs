@@ -272,6 +272,8 @@ pub(super) fn handover(reader: &mut Reader<'_>, inpod: &InPod) -> Handover {
     Handover {
         socket: (socket != "none").then(|| socket.into()),
         deadline: reader.duration("HANDOVER_DRAIN_DEADLINE"),
+        probation: reader.duration("HANDOVER_PROBATION"),
+        trim_delay: reader.duration("HANDOVER_TRIM_DELAY"),
     }
 }
 

@@ -88,6 +88,11 @@ fn an_empty_environment_yields_the_defaults() {
     assert_eq!(config.inpod.app_tunnel, AppTunnel::Loopback);
     assert_eq!(config.secret_ttl, Duration::from_secs(24 * 3600));
     assert_eq!(config.drain_deadline, Duration::from_secs(5));
+    assert_eq!(config.handover.probation, Duration::from_secs(10));
+    assert_eq!(config.handover.trim_delay, Duration::from_secs(20));
+    assert_eq!(config.config_wait.workload, Duration::from_secs(5));
+    assert_eq!(config.config_wait.new_pod, Duration::from_secs(15));
+    assert_eq!(config.config_wait.on_demand, Duration::from_secs(5));
     assert_eq!(config.workers, 2);
     assert_eq!(config.hbone.stream_window, 4 << 20);
     assert_eq!(

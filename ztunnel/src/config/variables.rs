@@ -51,6 +51,11 @@ pub const VARIABLES: &[Variable] = &[
         "false",
         "true: told of this node, and of what connections ask for; not with DNS capture",
     ),
+    variable(
+        "XDS_ON_DEMAND_TIMEOUT",
+        "5s",
+        "time a connection waits for on-demand lookups",
+    ),
     variable("ALT_XDS_HOSTNAME", "", "another server name to accept"),
     variable("XDS_HEADER_*", "", "more gRPC headers (secret)"),
     variable(
@@ -217,6 +222,26 @@ pub const VARIABLES: &[Variable] = &[
         "HANDOVER_DRAIN_DEADLINE",
         "24h",
         "time open connections get after another process has taken over",
+    ),
+    variable(
+        "HANDOVER_PROBATION",
+        "10s",
+        "time a replaced process stays ready to resume if its successor fails",
+    ),
+    variable(
+        "HANDOVER_TRIM_DELAY",
+        "20s",
+        "time after the probation until a replaced process drops the state that only new connections need",
+    ),
+    variable(
+        "WORKLOAD_WAIT_TIMEOUT",
+        "5s",
+        "time a connection waits for the control plane to describe its local pod",
+    ),
+    variable(
+        "NEW_POD_WAIT_TIMEOUT",
+        "15s",
+        "time after a pod is added during which its connections wait for its workload and certificate",
     ),
     variable(
         "CONNECTION_TERMINATION_DEADLINE",

@@ -3,7 +3,7 @@
 //! fails.
 //!
 //! One successor at a time; another one is refused. As long as a successor has not said that it serves, nothing changes
-//! here. When it has, accepting is paused and everything kept at hand for [`PROBATION`].
+//! here. When it has, accepting is paused and everything kept at hand for the probation period.
 
 use std::convert::Infallible;
 use std::io;
@@ -16,8 +16,8 @@ use proto::handover::{Hello, response};
 use tokio::time::timeout;
 use tracing::{error, info, warn};
 
+use super::Sockets;
 use super::wire::{self, Asked, HandoverError, malformed};
-use super::{PROBATION, Sockets};
 use crate::pods::PodUid;
 
 /// What a giver hands over.
@@ -37,6 +37,7 @@ pub struct Giver {
     path: PathBuf,
     listener: SeqPacketListener,
     hello: Hello,
+    probation: Duration,
 }
 
 /// The process that serves now in this one's place.
@@ -58,11 +59,12 @@ impl Giver {
     ///
     /// # Errors
     /// The path can't be listened at.
-    pub fn bind(path: &Path, hello: Hello) -> io::Result<Self> {
+    pub fn bind(path: &Path, hello: Hello, probation: Duration) -> io::Result<Self> {
         Ok(Self {
             path: path.to_owned(),
             listener: SeqPacketListener::bind_private(path)?,
             hello,
+            probation,
         })
     }
 
@@ -125,7 +127,7 @@ impl Giver {
                     info!(pid, "the successor serves, nothing more is accepted here");
                     let done = wire::answer(channel, wire::done()).await;
                     done.map_err(Ended::OnProbation)?;
-                    return match timeout(PROBATION, wire::receive(channel)).await {
+                    return match timeout(self.probation, wire::receive(channel)).await {
                         Err(_passed) => Ok(pid),
                         Ok(Err(error)) => Err(Ended::OnProbation(error)),
                         Ok(Ok(_)) => Err(Ended::OnProbation(malformed("it speaks unasked"))),

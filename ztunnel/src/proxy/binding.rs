@@ -13,12 +13,10 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::warn;
 
-use super::{PodProxy, YOUTH};
+use super::PodProxy;
 use crate::binding::{Handed, Unbound};
 use crate::failure::Failure;
 
-/// How long a connection waits for its own pod to become known to the mesh.
-const WORKLOAD_PATIENCE: Duration = Duration::from_secs(5);
 /// What the kernel said of a pod's addresses is asked again after this long.
 const GOOD_FOR: Duration = Duration::from_secs(5);
 /// Where an address is missing it is asked again, but not more often than this.
@@ -79,7 +77,7 @@ impl PodProxy {
     /// than whoever connects.
     pub async fn known_workload(&self) -> Result<Arc<Workload>, Failure> {
         let waited = self.wait(|handed, store| handed.workload(store));
-        match timeout(WORKLOAD_PATIENCE, waited).await {
+        match timeout(self.shared.settings.config_wait.workload, waited).await {
             Ok(answer) => answer,
             Err(_) => self.workload().map_err(Failure::from),
         }
@@ -145,11 +143,12 @@ impl PodProxy {
 
     /// Until when to wait where a pod is not what the mesh knows.
     fn patience(&self, unbound: &Unbound) -> Instant {
-        let usual = Instant::now() + WORKLOAD_PATIENCE;
+        let wait = self.shared.settings.config_wait;
+        let usual = Instant::now() + wait.workload;
         match unbound {
             // The first word of the pod, or of the one that has its name now.
             Unbound::Unknown(_) | Unbound::ForeignNamespace { .. } | Unbound::OtherPod { .. } => {
-                usual.max(self.started + YOUTH)
+                usual.max(self.started + wait.new_pod)
             }
             _ => usual,
         }
