@@ -208,6 +208,21 @@ pub fn proxy_of(node: Node) -> &'static str {
     }
 }
 
+/// A manifest for [`Shared::changed`] that gives both ztunnels these environment variables.
+pub fn ztunnels_with(variables: &[(&str, &str)]) -> String {
+    let mut env = String::from("    env:\n");
+    for (name, value) in variables {
+        env += &format!("    - {{name: {name}, value: \"{value}\"}}\n");
+    }
+    let built_in = crate::manifests::BUILT_IN.iter();
+    let pods: Vec<String> = built_in
+        .flat_map(|(_, text)| text.split("\n---\n"))
+        .filter(|document| document.contains("image: culvert/ztunnel\n"))
+        .map(|pod| pod.replacen("    env:\n", &env, 1))
+        .collect();
+    pods.join("\n---\n")
+}
+
 /// Tries again until it holds; the last reason is the error.
 pub fn eventually<T>(
     what: &str,
@@ -329,6 +344,8 @@ impl Shared {
             disks: self.disks,
             api_server: self.api_server,
         };
-        Lab::start(&environment, &start, |_progress| {})
+        let lab = Lab::start(&environment, &start, |_progress| {})?;
+        lab.wait_for_ready_pods()?;
+        Ok(lab)
     }
 }

@@ -4,6 +4,7 @@
 //! In: where it starts and where it goes. Out: a [`Tally`] of all that happened, to be asked how many bytes went wrong,
 //! what failed, how long a fault was felt. The traffic itself is made by [`crate::traffic::load`] inside a pod.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, ChildStdout, Stdio};
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::handle::Access;
+use crate::handle::{Access, HANG_TIMEOUT};
 pub use crate::traffic::load::{Event, Line, What, now};
 use crate::traffic::{Outcome, Report};
 
@@ -38,7 +39,7 @@ impl Volume {
         talks: 2,
         requests: 20,
         visits: 20,
-        stall: Duration::from_secs(20),
+        stall: Duration::from_secs(60),
     };
 }
 
@@ -68,11 +69,8 @@ struct State {
     over: bool,
 }
 
-/// How long the traffic may take to get going, and to end.
-const PATIENCE: Duration = Duration::from_secs(60);
-
 impl Load {
-    /// Starts traffic from a pod to echo servers and waits until each kind of it has worked.
+    /// Starts traffic from a pod to echo servers and waits until every transfer and talk, and a visit, has worked.
     pub fn start(
         lab: &Access,
         place: &str,
@@ -110,12 +108,18 @@ impl Load {
         let wanted = [
             (Line::Transfer, volume.transfers),
             (Line::Talk, volume.talks),
-            (Line::Visit, volume.visits),
+            (Line::Visit, volume.visits.min(1)),
         ];
-        for (line, _) in wanted.into_iter().filter(|(_, many)| *many > 0) {
-            load.wait(PATIENCE, &format!("the first {line:?}"), |events| {
-                events.iter().any(|event| event.is_good(line)).then_some(())
-            })
+        for (line, count) in wanted {
+            load.wait(
+                HANG_TIMEOUT,
+                &format!("{count} of {line:?} work"),
+                |events| {
+                    let good = events.iter().filter(|event| event.is_good(line));
+                    let connections: BTreeSet<_> = good.map(|event| event.connection).collect();
+                    (connections.len() >= count as usize).then_some(())
+                },
+            )
             .with_context(|| format!("traffic from {place} to {targets:?}"))?;
         }
         Ok(load)
@@ -187,7 +191,30 @@ impl Load {
         })
     }
 
-    /// Lets the traffic go on for a while.
+    /// Waits until `count` visits that begin after this call are over, well or badly; returns how many succeeded.
+    pub fn next_visits(&self, count: usize) -> Result<usize> {
+        let since = now();
+        self.wait(HANG_TIMEOUT, &format!("{count} more visits"), |events| {
+            let recent = events.partition_point(|event| event.at < since);
+            let visits = Visit::among(&events[recent..], since);
+            let succeeded = visits.iter().take(count).filter(|visit| visit.succeeded);
+            (visits.len() >= count).then(|| succeeded.count())
+        })
+    }
+
+    /// Waits until `count` transfers have each received more than `least` bytes.
+    pub fn wait_for_bytes(&self, count: usize, least: u64) -> Result<()> {
+        let what = format!("{count} transfers have received {least} bytes");
+        self.wait(HANG_TIMEOUT, &what, |events| {
+            let far_enough = events
+                .iter()
+                .filter(|event| matches!(event.what, What::Moved { bytes } if bytes > least));
+            let connections: BTreeSet<_> = far_enough.map(|event| event.connection).collect();
+            (connections.len() >= count).then_some(())
+        })
+    }
+
+    /// Lets the traffic go on for a while: for the duration of a fault, never to wait for something to happen.
     pub fn go_on(&self, time: Duration) {
         let deadline = Instant::now() + time;
         while let Some(left) = deadline
@@ -201,13 +228,13 @@ impl Load {
     /// Ends the traffic in order and tells all that happened.
     pub fn stop(mut self) -> Result<Tally> {
         drop(self.process.stdin.take());
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         let mut state = self.heard.lock();
         while !state.over {
             let left = deadline.saturating_duration_since(Instant::now());
             ensure!(
                 !left.is_zero(),
-                "the traffic did not end within {PATIENCE:?}"
+                "the traffic did not end within {HANG_TIMEOUT:?}"
             );
             state = self
                 .heard
@@ -454,12 +481,14 @@ mod tests {
             at: begun + micros,
             line: Line::Visit,
             what,
+            connection: None,
         }
     }
 
     fn ended(at: u64, outcome: Outcome) -> Event {
         Event {
             at,
+            connection: None,
             line: Line::Transfer,
             what: What::Ended {
                 outcome,

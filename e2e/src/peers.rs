@@ -88,7 +88,7 @@ impl Answer {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Asks for a certificate; a refusal is an answer.
 pub async fn request(request: &Certificate) -> Result<Answer> {

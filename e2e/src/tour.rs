@@ -106,6 +106,7 @@ pub use crate::tour::table::Colour;
 
 /// Walks through all scenarios.
 pub fn walk(lab: &Access, mut watch: impl FnMut(&str)) -> Result<Proved> {
+    lab.wait_for_ready_pods()?;
     let mut facts = Vec::new();
     for scenario in all() {
         watch(&format!(

@@ -7,12 +7,15 @@
 //! Whatever the fault, [`Verdict::check`] wants no wrong byte, no silent loss, nothing of a captured pod in the clear,
 //! no panic. What else a fault may cost is for its test to say.
 
+mod timings;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::handle::{Access, Sniffing};
+pub use self::timings::Timings;
+use crate::handle::{Access, HANG_TIMEOUT, Sniffing, eventually};
 use crate::load::{Load, Tally, Volume, now};
 use crate::sniff::Traffic;
 use crate::topology::{Node, PodName};
@@ -87,6 +90,16 @@ impl<'a> Trial<'a> {
         let before = self.logs.get(stem).copied().unwrap_or_default();
         let before = usize::try_from(before).context("a log's length")?;
         Ok(whole.get(before..).unwrap_or_default().to_owned())
+    }
+
+    /// Waits for a line with all of these words in what [`Self::log`] returns.
+    pub fn logged(&self, name: &str, words: &[&str]) -> Result<String> {
+        eventually(&format!("{name} logs {words:?}"), HANG_TIMEOUT, || {
+            let log = self.log(name)?;
+            let has_all = |line: &&str| words.iter().all(|word| line.contains(word));
+            let line = log.lines().find(has_all).context("no such line")?;
+            Ok(line.to_owned())
+        })
     }
 
     /// Ends the traffic in order and tells what everybody saw.

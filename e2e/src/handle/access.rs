@@ -227,6 +227,18 @@ impl Access {
         })
     }
 
+    /// Waits until nothing is left of a deleted pod.
+    pub fn wait_gone(&self, pod: &str) -> Result<()> {
+        let name: PodName = pod.parse().map_err(anyhow::Error::msg)?;
+        eventually(&format!("pod {pod} is gone"), HANG_TIMEOUT, || {
+            ensure!(
+                !self.state.pod_record(&name).exists(),
+                "it still has a record"
+            );
+            Ok(())
+        })
+    }
+
     /// The log of a daemon or pod, from the beginning.
     pub fn log(&self, name: &str) -> Result<String> {
         let path = self.log_path(name)?;

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::{Access, HANG_TIMEOUT, eventually};
-use crate::topology::Node;
+use crate::topology::{Layout, Node};
 use crate::traffic::{Outcome, Report};
 
 /// How many attempts a denial test makes.
@@ -53,6 +53,41 @@ impl Access {
             let workload = entry(dump, "workloads", pod)?;
             ensure!(wanted(workload), "it is {workload}");
             Ok(())
+        })
+    }
+
+    /// Waits until the ztunnel of `node` no longer knows `pod`.
+    pub fn wait_for_no_workload(&self, node: Node, pod: &str) -> Result<()> {
+        self.wait_for_config(node, &format!("workload {pod} is gone"), |dump| {
+            ensure!(entry(dump, "workloads", pod).is_err(), "it is still known");
+            Ok(())
+        })
+    }
+
+    /// Waits until both ztunnels of a single cluster know that `pod` accepts HBONE. A ztunnel that does not know it yet
+    /// sends plaintext.
+    pub fn wait_for_mesh_member(&self, pod: &str) -> Result<()> {
+        Node::ALL.into_iter().try_for_each(|node| {
+            self.wait_for_workload(node, pod, |workload| workload["protocol"] == "HBONE")
+        })
+    }
+
+    /// Waits until each ztunnel lists as healthy every ready pod that the control plane pushes to it unasked.
+    pub fn wait_for_ready_pods(&self) -> Result<()> {
+        let one_cluster = self.state().read_record()?.layout == Layout::OneCluster;
+        Node::ALL.into_iter().try_for_each(|node| {
+            self.wait_for_config(node, "all ready pods are healthy", |dump| {
+                let whole_mesh = one_cluster && dump["config"]["xdsOnDemand"] != "true";
+                for pod in self.state().pods()? {
+                    let ready =
+                        !pod.containers.is_empty() && pod.containers.iter().all(|it| it.ready);
+                    if ready && !pod.host_network && (whole_mesh || pod.node == node) {
+                        let workload = entry(dump, "workloads", &pod.pod.to_string())?;
+                        ensure!(workload["status"] == "Healthy", "{workload}");
+                    }
+                }
+                Ok(())
+            })
         })
     }
 

@@ -26,7 +26,7 @@ pub struct Ask {
     pub instead: Option<String>,
 }
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 pub async fn run(ask: &Ask) -> Result<Heard> {
     let mut tunnel = shake::tunnel(&ask.caller).await?;

@@ -138,6 +138,7 @@ async fn one(crowd: &Crowd, over: &CancellationToken, connects: &tokio::sync::Se
         return Fate::Borne(since.elapsed());
     }
     tokio::select! {
+        biased;
         () = behave(crowd.manner, &mut stream) => Fate::SentAway(since.elapsed()),
         () = over.cancelled() => Fate::Borne(since.elapsed()),
     }

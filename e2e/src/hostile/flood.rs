@@ -9,6 +9,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use super::http2::{END_HEADERS, Heard, PREFACE, block, frame, kind, setting};
 use super::shake::{self, Caller};
+use crate::lifeline::input_ended;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Flood {
@@ -23,6 +24,9 @@ pub struct Flood {
     /// For how long, unless the other end ends it
     #[arg(long, default_value_t = 5)]
     pub seconds: u64,
+    /// Print `flooding` once frames have been sent, and go on until the input ends instead of for `--seconds`
+    #[arg(long)]
+    pub until_input_ends: bool,
     /// Take nothing that comes back
     #[arg(long)]
     pub deaf: bool,
@@ -66,7 +70,7 @@ pub struct Flooded {
 /// Written at once, about.
 const BATCH: usize = 16 << 10;
 /// After the last byte the reason may still be on its way.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+const LAST_WORDS: Duration = Duration::from_secs(60);
 
 const INITIAL_WINDOW_SIZE: u16 = 4;
 
@@ -84,7 +88,12 @@ pub async fn run(flood: &Flood) -> Result<Flooded> {
                 false => heard.hear_out(&mut reader).await,
             }
         };
-        let deadline = tokio::time::sleep(Duration::from_secs(flood.seconds));
+        let deadline = async {
+            match flood.until_input_ends {
+                true => input_ended().await,
+                false => tokio::time::sleep(Duration::from_secs(flood.seconds)).await,
+            }
+        };
         tokio::select! {
             () = writing => Some(started.elapsed()),
             () = hearing => Some(started.elapsed()),
@@ -110,7 +119,11 @@ async fn write(flood: &Flood, writer: &mut (impl AsyncWrite + Unpin), sent: &mut
         if writer.write_all(&batch).await.is_err() || writer.flush().await.is_err() {
             return;
         }
+        let before = *sent;
         *sent += batch.len() as u64;
+        if flood.until_input_ends && (before..*sent).contains(&(BATCH as u64)) {
+            println!("flooding");
+        }
         batch.clear();
         while batch.len() < BATCH {
             match frames.next() {

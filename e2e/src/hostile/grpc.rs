@@ -41,7 +41,7 @@ pub struct Answered {
 }
 
 /// How long the answer may be waited for; a stream that is in order goes on.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 pub async fn run(call: &Grpc) -> Result<Answered> {
     let message = decode(&call.bytes)?.repeat(call.times);

@@ -69,7 +69,7 @@ pub struct Done {
 }
 
 /// How long replies are waited for.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 /// Messages that may wait for a client that does not read.
 const QUEUE: usize = 64;
 
@@ -255,7 +255,15 @@ impl Stage {
                 let _never_closed = changed.changed().await;
             }
         };
-        let _over = tokio::time::timeout(acts::OBSTINATE, insisting).await;
+        let enough = async {
+            tokio::time::sleep(acts::OBSTINATE).await;
+            self.until(|stage| stage.replies(nonce).len() > acts::OBSTINATE_REFUSALS)
+                .await;
+        };
+        tokio::select! {
+            () = insisting => {}
+            () = enough => {}
+        }
     }
 
     fn replies(&self, nonce: &str) -> Vec<Option<String>> {

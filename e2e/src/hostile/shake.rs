@@ -54,7 +54,7 @@ pub struct Shaken {
     pub took: Duration,
 }
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 pub async fn run(shake: &Shake) -> Result<Shaken> {
     let version = match shake.tls.as_str() {

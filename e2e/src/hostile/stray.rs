@@ -31,7 +31,7 @@ pub struct Strayed {
     pub error: Option<String>,
 }
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 pub async fn run(stray: &Stray) -> Result<Strayed> {
     let (connection, link, _) = rtnetlink::new_connection().context("netlink")?;

@@ -15,6 +15,8 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::traffic::http;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// One failed probe makes a pod unready, so a pause of a busy machine must not fail it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A check of one container.
 #[derive(Debug, Clone)]
@@ -80,9 +82,9 @@ impl Check {
                 Self::Tcp { .. } | Self::Nothing => Ok(()),
             }
         };
-        tokio::time::timeout(TIMEOUT, attempt)
+        tokio::time::timeout(PROBE_TIMEOUT, attempt)
             .await
-            .unwrap_or_else(|_| Err(format!("no answer from {target} in {TIMEOUT:?}")))
+            .unwrap_or_else(|_| Err(format!("no answer from {target} in {PROBE_TIMEOUT:?}")))
     }
 }
 

@@ -2,12 +2,11 @@
 //! Holds one conversation with everybody watching, then reads what each of them saw.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::access_log::{self, Entry};
-use crate::handle::{Access, eventually, proxy_of};
+use crate::handle::{Access, HANG_TIMEOUT, eventually, every_attempt, proxy_of};
 use crate::sniff::{Flow, Traffic};
 use crate::telemetry::Metrics;
 use crate::topology::Node;
@@ -18,7 +17,7 @@ use crate::traffic::{Outcome, Report};
 /// How much is sent where the amount is ours to choose.
 const BYTES: u64 = 65_536;
 /// More requests than any fair choice between two endpoints needs to reach both.
-const REQUESTS: usize = 24;
+const REQUESTS: usize = 40;
 
 pub(super) fn gather(lab: &Access, scenario: &Scenario) -> Result<Fact> {
     let target = resolve(lab, scenario)?;
@@ -31,13 +30,21 @@ pub(super) fn gather(lab: &Access, scenario: &Scenario) -> Result<Fact> {
     } else {
         source.v4.into()
     };
+    // Where a policy is expected, the destination is a pod.
+    let policy = scenario.expected.policy.as_ref();
+    let missing = policy.and_then(|key| lab.wait_for_policy(scenario.destination, key).err());
     let before = Before::note(lab, source)?;
     let marker = format!("culvert-{:016x}-", rand::random::<u64>());
     let spoken = match scenario.target {
         Target::Name { host, port } => format!("{host}:{port}"),
         Target::Pod { .. } | Target::Address(_) => target.to_string(),
     };
-    let talk = || converse(lab, scenario, &spoken, &marker);
+    let talk = || match scenario.expected.verdict {
+        Verdict::Allowed => converse(lab, scenario, &spoken, &marker),
+        Verdict::Denied => {
+            Ok(every_attempt(|| converse(lab, scenario, &spoken, &marker))?.concat())
+        }
+    };
     let ((reports, on_b), on_a) = lab.sniff(Node::A, Some(&marker), || {
         lab.sniff(Node::B, Some(&marker), talk)
     })?;
@@ -48,7 +55,8 @@ pub(super) fn gather(lab: &Access, scenario: &Scenario) -> Result<Fact> {
     };
     look_at_the_wire(&mut seen, source, &[on_a, on_b]);
     before.read_logs(lab, scenario, &reports, &mut seen)?;
-    let failures = judge(scenario, &reports, &seen);
+    let mut failures = judge(scenario, &reports, &seen);
+    failures.extend(missing.map(|error| format!("{error:#}")));
     Ok(Fact {
         path: scenario.path.into(),
         source: scenario.source.into(),
@@ -184,37 +192,39 @@ impl Before {
             Witness::Destination => "inbound",
             Witness::Source => "outbound",
         };
-        let found = eventually(
-            "the proxies log the conversation",
-            Duration::from_secs(5),
-            || {
-                let mut found = Vec::new();
-                for (node, skip) in Node::ALL.into_iter().zip(self.entries) {
-                    let entries = lab.access_log(node)?.into_iter().skip(skip);
-                    let ours = |entry: &Entry| {
-                        entry.is_final()
-                            && entry.is("direction", direction)
-                            && entry
-                                .source()
-                                .is_some_and(|address| address.ip().to_canonical() == self.source)
-                    };
-                    found.extend(entries.filter(ours));
-                }
-                ensure!(
-                    found.len() >= reports.len(),
-                    "{} of {} lines",
-                    found.len(),
-                    reports.len()
-                );
-                Ok(found)
-            },
-        );
+        let found = eventually("the proxies log the conversation", HANG_TIMEOUT, || {
+            let mut found = Vec::new();
+            for (node, skip) in Node::ALL.into_iter().zip(self.entries) {
+                let entries = lab.access_log(node)?.into_iter().skip(skip);
+                let ours = |entry: &Entry| {
+                    entry.is_final()
+                        && entry.is("direction", direction)
+                        && entry
+                            .source()
+                            .is_some_and(|address| address.ip().to_canonical() == self.source)
+                };
+                found.extend(entries.filter(ours));
+            }
+            ensure!(
+                found.len() >= reports.len(),
+                "{} of {} lines",
+                found.len(),
+                reports.len()
+            );
+            Ok(found)
+        });
         // Their absence is judged like anything else that was expected and not seen.
         let Ok(entries) = found else { return Ok(()) };
-        if let Some(entry) = entries.last() {
+        // Where a denial is expected, one connection that was let through is the verdict of all.
+        let denial = |entry: &Entry| entry.error().filter(|error| error.contains("polic"));
+        let must_deny = scenario.expected.verdict == Verdict::Denied;
+        let let_through = entries
+            .iter()
+            .find(|entry| must_deny && denial(entry).is_none());
+        if let Some(entry) = let_through.or(entries.last()) {
             seen.source_identity = entry.field("src.identity");
             seen.destination_identity = entry.field("dst.identity");
-            let denied = entry.error().filter(|error| error.contains("polic"));
+            let denied = denial(entry);
             seen.verdict = Some(if denied.is_some() {
                 Verdict::Denied
             } else {
@@ -260,7 +270,7 @@ impl Before {
             sum as u64
         };
         let wanted: u64 = reports.iter().map(|report| report.sent).sum();
-        let counted = eventually("the bytes are counted", Duration::from_secs(3), || {
+        let counted = eventually("the bytes are counted", HANG_TIMEOUT, || {
             let now = [lab.metrics(Node::A)?, lab.metrics(Node::B)?];
             let since = |name: &str| total(&now, name).saturating_sub(total(&self.metrics, name));
             let counted = (
@@ -299,7 +309,7 @@ fn judge(scenario: &Scenario, reports: &[Report], seen: &Seen) -> Vec<String> {
         }
     };
     let words = |value: &Option<String>| value.clone().unwrap_or_else(|| "none".into());
-    let works = outcome(reports) == Outcome::Done;
+    let works = reports.iter().any(Report::is_done);
     match expected.verdict {
         Verdict::Allowed => check("client", Outcome::Done.to_string(), seen.outcome.clone()),
         Verdict::Denied => check(

@@ -2,12 +2,10 @@
 //! What a waypoint does with requests: shares them out, goes by a header, redirects, copies, tries again; and what each hop
 //! says of them. Applied to the lab by the tour itself, and left there to be played with.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 
 use crate::access_log;
-use crate::handle::{Access, eventually};
+use crate::handle::{Access, HANG_TIMEOUT, eventually};
 use crate::telemetry::Metrics;
 use crate::topology::Node;
 use crate::tour::Claim;
@@ -24,7 +22,6 @@ const WAYPOINT: Waypoint = Waypoint {
 };
 const FRONT: &str = "10.96.0.43:80";
 const CLIENT: &str = "shop/client";
-const PATIENCE: Duration = Duration::from_secs(60);
 
 const REQUESTS: u32 = 200;
 /// Of so many with a share of a tenth, 20 are expected; the standard deviation is 4.2.
@@ -36,7 +33,8 @@ pub(super) fn gather(lab: &Access) -> Result<Vec<Claim>> {
     for pod in ["store/old", "store/new"] {
         lab.wait_ready(pod)?;
     }
-    eventually("the waypoint goes by the route", PATIENCE, || {
+    lab.wait_for_ready_pods()?;
+    eventually("the waypoint goes by the route", HANG_TIMEOUT, || {
         let report = ask(lab, "/", &["--header", "x-version: new"])?;
         ensure!(pods(&report) == ["new"], "{report:?}");
         let report = ask(lab, "/", &[])?;
@@ -129,7 +127,7 @@ fn mirror(lab: &Access) -> Result<String> {
     let report = ask(lab, "/copied", &[])?;
     let answered = pods(&report);
     ensure!(answered == ["old"], "{}: {answered:?}", report.outcome);
-    eventually("the copy arrives", Duration::from_secs(5), || {
+    eventually("the copy arrives", HANG_TIMEOUT, || {
         // Asked in plaintext from its own node, and so not itself by way of the waypoint.
         let target = lab.v4("store/new", 8080)?.to_string();
         let asked = lab.traffic(Node::B.name(), &["get", &target, "/asked/copied"])?;
@@ -143,7 +141,7 @@ fn mirror(lab: &Access) -> Result<String> {
 fn retry(lab: &Access, waypoint: &str) -> Result<String> {
     let report = ask(lab, "/fail/2", &[])?;
     ensure!(report.is_done(), "{}", report.outcome);
-    let attempts = eventually("the waypoint logs it", Duration::from_secs(5), || {
+    let attempts = eventually("the waypoint logs it", HANG_TIMEOUT, || {
         let entries = access_log::parse(&lab.log(waypoint)?);
         let found = entries
             .into_iter()
@@ -186,7 +184,7 @@ impl Hops {
 
     /// What they have counted since.
     fn counted(&self, lab: &Access, pod: &str) -> Result<String> {
-        eventually("all is counted", Duration::from_secs(5), || {
+        eventually("all is counted", HANG_TIMEOUT, || {
             let now = Self::read(lab, pod)?;
             let client = now.client - self.client;
             let waypoint = now.waypoint - self.waypoint;

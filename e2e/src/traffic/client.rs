@@ -450,12 +450,16 @@ async fn hold(target: SocketAddr) -> Report {
         exchange(&mut stream, 0).await?;
         println!("open");
         for word in 1.. {
-            tokio::select! {
-                () = tokio::time::sleep(Duration::from_millis(50)) => {}
-                () = &mut told_to_end => break,
-            }
+            let last = tokio::select! {
+                () = tokio::time::sleep(Duration::from_millis(50)) => false,
+                () = &mut told_to_end => true,
+            };
+            // Also once at the end, so that `done` means that the connection still worked then.
             exchange(&mut stream, word).await?;
             progress.report.sent += 8;
+            if last {
+                break;
+            }
         }
         Ok(())
     }

@@ -66,6 +66,9 @@ pub struct Event {
     pub at: u64,
     pub line: Line,
     pub what: What,
+    /// The local end of the transfer or talk that made progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connection: Option<SocketAddr>,
 }
 
 /// Which kind of traffic it happened to.
@@ -168,6 +171,10 @@ pub async fn generate(plan: &Plan) -> Report {
 
 impl Shared {
     fn say(&self, line: Line, what: What) {
+        self.say_of(None, line, what);
+    }
+
+    fn say_of(&self, connection: Option<SocketAddr>, line: Line, what: What) {
         let mut counts = self.tally.get();
         if let What::Ended {
             outcome,
@@ -185,6 +192,7 @@ impl Shared {
             at: now(),
             line,
             what,
+            connection,
         };
         // Plain data always has a JSON form.
         if let Ok(text) = serde_json::to_string(&event) {
@@ -368,7 +376,8 @@ async fn receive(
         received.set(received.get() + count as u64);
         if told.elapsed() >= TELL {
             told = Instant::now();
-            shared.say(
+            shared.say_of(
+                reading.local_addr().ok(),
                 Line::Transfer,
                 What::Moved {
                     bytes: received.get(),
@@ -412,7 +421,11 @@ async fn talk(shared: &Shared, stream: &mut TcpStream, passed: &mut u64) -> Resu
         exchange(shared, stream, &request).await?;
         *passed += request.len() as u64;
         let micros = micros(started);
-        shared.say(Line::Talk, What::Answered { micros });
+        shared.say_of(
+            stream.local_addr().ok(),
+            Line::Talk,
+            What::Answered { micros },
+        );
     }
     finish(shared, stream).await
 }
@@ -494,6 +507,7 @@ mod tests {
     fn events_are_read_as_they_are_written() {
         let event = Event {
             at: 7,
+            connection: None,
             line: Line::Visit,
             what: What::Refused {
                 outcome: Outcome::Corrupted("x".into()),

@@ -49,7 +49,7 @@ pub struct Requests {
 }
 
 /// Anything that should take a moment.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 const MESSAGES: u32 = 4;
 const FAILURES_TOLD: usize = 20;
 

@@ -151,8 +151,15 @@ pub async fn serve(name: String, tls_file: Option<PathBuf>, services: Vec<Servic
     terminate.recv().await;
     shared.closing.cancel();
     shared.open.close();
-    let _whoever_is_left_is_reset = timeout(LAST_WORDS, shared.open.wait()).await;
+    let _whoever_is_left_is_reset = timeout(drain_timeout(), shared.open.wait()).await;
     Ok(())
+}
+
+/// [`LAST_WORDS`], unless the container sets `DRAIN_SECONDS`.
+fn drain_timeout() -> Duration {
+    let variable = std::env::vars().find(|(name, _)| name == "DRAIN_SECONDS");
+    let seconds = variable.and_then(|(_, value)| value.parse().ok());
+    seconds.map_or(LAST_WORDS, Duration::from_secs)
 }
 
 async fn listen(port: u16) -> io::Result<TcpListener> {

@@ -56,8 +56,10 @@ pub enum Act {
     SendAll,
 }
 
-/// How long the obstinate one goes on.
+/// How long the obstinate one goes on, at least.
 pub(super) const OBSTINATE: Duration = Duration::from_secs(3);
+/// It also goes on until it was refused more often than this.
+pub(super) const OBSTINATE_REFUSALS: usize = 10;
 
 impl Act {
     /// Whether each message of it is replied to; the others end the stream.

@@ -15,8 +15,10 @@ use super::running::{FIRST_BACKOFF, Running};
 use crate::lab::container::Programs;
 use crate::lab::progress;
 
-/// A new process that ends sooner has failed; longer than any daemon keeps its predecessor waiting.
-const TRIAL: Duration = Duration::from_secs(12);
+/// The default of ztunnel's `HANDOVER_PROBATION`.
+const DEFAULT_PROBATION: Duration = Duration::from_secs(10);
+/// A new process that ends within the probation and this margin has failed.
+const START_MARGIN: Duration = Duration::from_secs(2);
 
 impl Running {
     /// Carries out an order, and takes note of old processes that have ended; true if something changed.
@@ -68,7 +70,10 @@ impl Running {
     /// The process that goes on where a new one has just failed.
     pub(super) fn before_failed_upgrade(&mut self) -> Option<Child> {
         let started = self.start.not_before - FIRST_BACKOFF;
-        (started.elapsed() < TRIAL)
+        let probation = self.process.environment.get("HANDOVER_PROBATION");
+        let seconds = probation.and_then(|text| text.strip_suffix('s')?.parse().ok());
+        let probation = seconds.map_or(DEFAULT_PROBATION, Duration::from_secs);
+        (started.elapsed() < probation + START_MARGIN)
             .then(|| self.relieved.pop())
             .flatten()
     }
