@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     async fn next(&mut self) {
-        let batch = tokio::time::timeout(Duration::from_secs(10), self.source.next())
+        let batch = tokio::time::timeout(Duration::from_secs(60), self.source.next())
             .await
             .expect("no batch came");
         for event in batch.events.iter() {

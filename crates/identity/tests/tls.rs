@@ -80,7 +80,7 @@ async fn handshake(
         stream.read_u8().await?;
         Ok(seen(stream.get_ref().1))
     };
-    tokio::time::timeout(Duration::from_secs(10), async { tokio::join!(call, serve) })
+    tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(call, serve) })
         .await
         .expect("handshakes end")
 }

@@ -427,17 +427,23 @@ mod tests {
 
     #[tokio::test]
     async fn lines_come_as_they_are_said_and_end_with_their_time() {
+        const LIMIT: Duration = Duration::from_secs(60);
         let (said, heard) = mpsc::channel(1);
         let heard = std::sync::Mutex::new(Some(heard));
         let routes = Routes::new().get("/lines", move |_| {
             let heard = heard.lock().unwrap().take().unwrap();
-            lines("application/jsonl", heard, Duration::from_millis(300))
+            lines("application/jsonl", heard, LIMIT)
         });
         let request = request("GET", "/lines", "accept-encoding: gzip\r\n");
         let asking = ask(routes, &request);
         let saying = async {
             said.send(Bytes::from_static(b"one\n")).await.unwrap();
             said.send(Bytes::from_static(b"two\n")).await.unwrap();
+            // There is room again once the body has taken the second line.
+            drop(said.reserve().await.unwrap());
+            tokio::time::pause();
+            tokio::time::advance(LIMIT).await;
+            tokio::time::resume();
             said.closed().await;
         };
         let (answer, ()) = tokio::join!(asking, saying);

@@ -225,6 +225,7 @@ mod tests {
             8,
             drain,
             |mut socket, _| async move {
+                let _ = socket.write_all(b"accepted").await;
                 let mut byte = [0];
                 if socket.read_exact(&mut byte).await.is_ok() {
                     let _ = socket.write_all(&byte).await;
@@ -232,13 +233,15 @@ mod tests {
             },
         ));
         let mut open = TcpStream::connect(address).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        open.read_exact(&mut [0; 8]).await.unwrap();
         shutdown.start();
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(
-            TcpStream::connect(address).await.is_err(),
-            "still accepting"
-        );
+        let closed = async {
+            while TcpStream::connect(address).await.is_ok() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let closed = tokio::time::timeout(Duration::from_secs(60), closed).await;
+        closed.expect("still accepting");
         assert!(!served.is_finished(), "left an open connection");
         open.write_all(b"x").await.unwrap();
         let mut answer = Vec::new();

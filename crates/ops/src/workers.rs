@@ -264,21 +264,24 @@ mod tests {
     #[test]
     fn a_thread_that_works_without_pause_is_busy_and_one_that_waits_is_not() {
         let workers = Workers::start(2).expect("start");
+        // The test supplies the elapsed time, so the result depends on each thread's CPU clock alone.
+        let period = std::time::Duration::from_millis(100);
+        let start = Instant::now() + period;
+        for worker in &workers.workers {
+            worker.busy.share(start);
+        }
         let (worked, ready) = std::sync::mpsc::channel();
         workers.spawn(WorkerId(0), async move {
-            let started = Instant::now();
-            // Its own share of a machine that others use as well.
-            while started.elapsed() < std::time::Duration::from_secs(1) {
+            let clock = nix::time::ClockId::CLOCK_THREAD_CPUTIME_ID;
+            let used = || std::time::Duration::from(clock.now().expect("a CPU clock"));
+            let end = used() + period;
+            while used() < end {
                 std::hint::spin_loop();
             }
             worked.send(()).expect("somebody waits");
         });
-        let mut seen = false;
-        let pause = std::time::Duration::from_millis(10);
-        while ready.recv_timeout(pause).is_err() {
-            seen |= workers.workers[0].busy.share(Instant::now()) > 0.2;
-            assert!(workers.workers[1].busy.share(Instant::now()) < 0.2);
-        }
-        assert!(seen);
+        ready.recv().expect("the task ends");
+        assert!(workers.workers[0].busy.is_busy(start + period));
+        assert!(workers.workers[1].busy.share(start + period) < 0.2);
     }
 }

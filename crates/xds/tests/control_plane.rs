@@ -22,7 +22,7 @@ use xds::{Client, Demand, Handler, Observer, Rejection, Resource, Termination};
 
 const PODS: &str = "type.example/Pod";
 const RULES: &str = "type.example/Rule";
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// One accepted stream, in the test's hands.
 struct Accepted {

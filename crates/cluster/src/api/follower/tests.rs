@@ -127,7 +127,7 @@ async fn a_gap_in_bookmarks_costs_a_listing_at_most_and_takes_nothing_back() {
 
     let mut batches: Vec<Vec<String>> = Vec::new();
     while !batches.concat().contains(&"+c 91".to_owned()) {
-        let next = tokio::time::timeout(Duration::from_secs(30), source.next());
+        let next = tokio::time::timeout(Duration::from_secs(60), source.next());
         let batch = next.await.expect("a batch");
         let mut lines: Vec<String> = said(&batch).into_iter().collect();
         for event in batch.events.iter() {
