@@ -69,6 +69,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         workers,
         hbone: config.hbone.clone(),
         limits: config.limits,
+        drain_idle_timeout: config.drain_idle_timeout,
         draining: draining.clone(),
     }));
 

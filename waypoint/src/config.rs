@@ -38,6 +38,7 @@ pub struct Config {
     pub hbone: hbone::Config,
     pub limits: Limits,
     pub drain_deadline: Duration,
+    pub drain_idle_timeout: Duration,
     pub workers: usize,
     pub log: LogConfig,
     pub ports: Ports,
@@ -104,6 +105,7 @@ impl Config {
             idle_connections: some(&mut reader, "MAX_IDLE_CONNECTIONS", 1_000_000),
         };
         let drain_deadline = drain_deadline(&mut reader);
+        let drain_idle_timeout = reader.duration("DRAIN_IDLE_TIMEOUT");
         let workers = workers(&mut reader, sources.cpus);
         let log = log(&mut reader);
         let effective = reader.finish()?;
@@ -116,6 +118,7 @@ impl Config {
             hbone,
             limits,
             drain_deadline,
+            drain_idle_timeout,
             workers,
             log,
             ports: Ports {
@@ -299,6 +302,7 @@ mod tests {
         assert_eq!(config.xds.address, "https://istiod.istio-system.svc:15012");
         assert_eq!(config.effective["POD_NAME"], "wp-1");
         assert_eq!(config.effective["MAX_TUNNELS"], "10000");
+        assert_eq!(config.drain_idle_timeout, Duration::from_secs(2));
     }
 
     #[test]

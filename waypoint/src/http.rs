@@ -22,7 +22,6 @@ use http::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use ops::shutdown::DrainSignal;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::Instant;
 use tracing::debug;
@@ -47,9 +46,6 @@ const MAX_STREAMS: u32 = 256;
 /// Bytes that may be on their way on one stream, and on one connection.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
-
-/// How long an HTTP/1 client may send one more request once the waypoint drains.
-const LAST_REQUESTS: Duration = Duration::from_secs(2);
 
 /// How long an HTTP/1 connection is idle, at least, before what the library holds for it is given back: some 16 KiB of
 /// buffers.
@@ -147,7 +143,7 @@ async fn next<S: AsyncRead + AsyncWrite + Unpin>(
     });
     let read = tokio::select! {
         read = read => read,
-        () = quiet(&conversation.waypoint.draining) => {
+        () = quiet(&conversation.waypoint) => {
             // Given up without an end, it would be reset. If it is gone, nobody waits for one.
             let _ = client.shutdown().await;
             linger(client).await;
@@ -250,7 +246,7 @@ async fn serve_until_rest<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             }))
         }
     });
-    let (draining, stop) = (&conversation.waypoint.draining, conversation.tracked.stop());
+    let stop = conversation.tracked.stop();
     let ended = {
         let connection = http1::Builder::new()
             .half_close(true)
@@ -261,7 +257,7 @@ async fn serve_until_rest<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         tokio::select! {
             ended = until_rest(connection.as_mut(), &heads) => ended,
             _ = stop.stopped() => Some(Ok(())),
-            () = quiet(draining) => {
+            () = quiet(&conversation.waypoint) => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = connection => Some(ended),
@@ -343,9 +339,9 @@ async fn serve_http2(
 /// Comes a while after a drain was asked for. HTTP/1 has no word by which a server ends an idle connection: a request may
 /// be on its way, and its client would take the end for an answer that was lost. Until then each answer says that it is
 /// the last.
-async fn quiet(draining: &DrainSignal) {
-    draining.requested().await;
-    tokio::time::sleep(LAST_REQUESTS).await;
+async fn quiet(waypoint: &Waypoint) {
+    waypoint.draining.requested().await;
+    tokio::time::sleep(waypoint.drain_idle_timeout).await;
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! What all connections of this process share, and what those of one worker do.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use hbone::Pool;
 use identity::Certificates;
@@ -40,6 +41,8 @@ pub struct Waypoint {
     pub workers: Workers,
     pub hbone: hbone::Config,
     pub limits: Limits,
+    /// How long an HTTP/1 client may send one more request once the waypoint drains.
+    pub drain_idle_timeout: Duration,
     /// One permit for each connection that may be open.
     pub places: Arc<Semaphore>,
     pub draining: DrainSignal,
@@ -68,6 +71,7 @@ pub struct Parts {
     pub workers: Workers,
     pub hbone: hbone::Config,
     pub limits: Limits,
+    pub drain_idle_timeout: Duration,
     pub draining: DrainSignal,
 }
 
@@ -91,6 +95,7 @@ impl Waypoint {
             workers: parts.workers,
             hbone: parts.hbone,
             limits: parts.limits,
+            drain_idle_timeout: parts.drain_idle_timeout,
             draining: parts.draining,
             habits: Habits::default(),
             hostnames: Hostnames::default(),

@@ -94,6 +94,11 @@ pub const VARIABLES: &[Variable] = &[
         "how long connections may live on after SIGTERM",
     ),
     variable(
+        "DRAIN_IDLE_TIMEOUT",
+        "2s",
+        "how long after SIGTERM an idle HTTP/1 connection stays open for one more request",
+    ),
+    variable(
         "WAYPOINT_WORKER_THREADS",
         "",
         "proxy threads: number or percentage of CPUs; 0: all",

@@ -19,6 +19,8 @@ struct Near {
     pool: HttpPool,
     chosen: Chosen,
     observed: Arc<Observed>,
+    /// Until this is dropped, the paused clock stands still during I/O, so that no tick lets the pool grow.
+    clock_hold: Option<std::sync::mpsc::Sender<()>>,
 }
 
 type Queued = oneshot::Receiver<Granted>;
@@ -38,7 +40,11 @@ async fn near(most_idle: usize) -> Near {
         }
     });
     let identity = "spiffe://cluster.local/ns/shop/sa/app".parse().unwrap();
+    // A paused clock does not advance by itself while a blocking task runs.
+    let (clock_hold, released) = std::sync::mpsc::channel();
+    tokio::task::spawn_blocking(move || released.recv());
     Near {
+        clock_hold: Some(clock_hold),
         pool: HttpPool::new(most_idle),
         chosen: Chosen {
             workload: Arc::new(Workload::new("app", "shop", identity)),
@@ -118,7 +124,7 @@ async fn used(mut lease: Lease) {
     lease.give_back();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_crowd_waits_in_order_for_what_becomes_free_first() {
     let near = near(100).await;
     let (mut places, mut queued) = near.crowd(20);
@@ -158,7 +164,7 @@ fn the_more_connections_there_are_the_more_may_be_made() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn where_no_connection_can_be_made_all_that_wait_are_told() {
     let near = near(100).await;
     let (mut places, mut queued) = near.crowd(18);
@@ -176,7 +182,7 @@ async fn where_no_connection_can_be_made_all_that_wait_are_told() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn who_gives_up_leaves_it_to_the_next() {
     let near = near(100).await;
     let (mut places, mut queued) = near.crowd(18);
@@ -201,7 +207,7 @@ async fn who_gives_up_leaves_it_to_the_next() {
     assert_eq!(near.ready(1), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_more_are_under_way_than_may_be_and_those_that_gave_up_are_not() {
     let near = near(100).await;
     let (_places, mut queued) = near.crowd(50);
@@ -211,7 +217,7 @@ async fn no_more_are_under_way_than_may_be_and_those_that_gave_up_are_not() {
     assert!(matches!(more(), Ok(Checkout::Wait(_))));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_connections_are_bounded_and_those_that_waited_longest_go() {
     let near = near(4).await;
     let mut leases = Vec::new();
@@ -229,9 +235,9 @@ async fn idle_connections_are_bounded_and_those_that_waited_longest_go() {
     assert!(near.pool.0.lock().entries.is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_crowd_gets_more_connections_only_once_it_shows_what_they_bring() {
-    let near = near(200).await;
+    let mut near = near(200).await;
     let (mut places, mut queued) = near.crowd(80);
     let mut leases = Vec::new();
     let granted = |queued: &mut Vec<Queued>| match queued.first_mut().map(Queued::try_recv) {
@@ -243,6 +249,7 @@ async fn a_crowd_gets_more_connections_only_once_it_shows_what_they_bring() {
         places.extend(granted(&mut queued).map(|(place, _)| place));
     }
     assert_eq!((leases.len(), queued.len()), (64, 16));
+    drop(near.clock_hold.take());
     // Nobody is answered: that can't be worse.
     let first = queued.remove(0).await;
     assert!(matches!(first, Ok(Granted::Place(_))));

@@ -18,7 +18,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use waypoint::settings::Settings;
 use wire::authorizer::Protocol;
 
-use crate::harness::{World, application, get, host, soon, speaking};
+use crate::harness::{LONG_TIMEOUT, World, application, get, host, soon, speaking};
 use crate::policies::{path_prefix, policy};
 
 /// An authorizer of the contract's own: it denies what says so, and remembers what it was asked.
@@ -100,10 +100,7 @@ async fn asking(
         name: "judge".into(),
         hostname: host("judge").to_string(),
         port: 80,
-        timeout: Some(prost_types::Duration {
-            seconds: 0,
-            nanos: 500_000_000,
-        }),
+        timeout: Some(LONG_TIMEOUT.try_into().unwrap()),
         protocol: Some(protocol),
         ..wire::Authorizer::default()
     };
@@ -260,14 +257,19 @@ async fn who_is_asked_over_grpc_hears_of_the_request_and_its_answer_holds() {
 #[tokio::test]
 async fn without_an_answer_requests_are_denied_or_pass_as_is_wanted() {
     let (_judge, at) = judge().await;
-    let (world, to) = asking(Some(at), Protocol::Grpc(()), |one| {
-        one.status_on_error = 503
-    })
-    .await;
-    for (say, words) in [
-        ("error", "gRPC status 14: out for lunch"),
-        ("never", "no answer within 500ms"),
+    for (say, timeout, words) in [
+        ("error", LONG_TIMEOUT, "gRPC status 14: out for lunch"),
+        (
+            "never",
+            Duration::from_millis(100),
+            "no answer within 100ms",
+        ),
     ] {
+        let (world, to) = asking(Some(at), Protocol::Grpc(()), |one| {
+            one.status_on_error = 503;
+            one.timeout = Some(timeout.try_into().unwrap());
+        })
+        .await;
         let answer = world.ask(to, ask(say)).await;
         assert_eq!(
             (answer.status, &*answer.body),
@@ -275,14 +277,14 @@ async fn without_an_answer_requests_are_denied_or_pass_as_is_wanted() {
         );
         let said = answer.header("x-culvert-policy").to_owned();
         assert!(said.contains(words), "{said}");
+        world
+            .until_counted(&[
+                "culvert_authorizer_questions_total",
+                "result=\"error\"",
+                "} 1",
+            ])
+            .await;
     }
-    world
-        .until_counted(&[
-            "culvert_authorizer_questions_total",
-            "result=\"error\"",
-            " 2",
-        ])
-        .await;
 
     let (world, to) = asking(Some(at), Protocol::Grpc(()), |one| one.fail_open = true).await;
     assert_eq!(world.ask(to, ask("error")).await.status, 200);
@@ -385,26 +387,21 @@ async fn an_authorizer_that_was_restarted_is_asked_anew() {
     let listener = TcpListener::bind(("127.0.0.3", 0)).await.unwrap();
     let at = listener.local_addr().unwrap();
     let serve = |listener: TcpListener| {
-        tokio::spawn(
-            tonic::transport::Server::builder()
-                .add_service(AuthorizationServer::new(Judge::default()))
-                .serve_with_incoming(TcpListenerStream::new(listener)),
-        )
+        let (judge, (stop, stopped)) = (Judge::default(), tokio::sync::oneshot::channel::<()>());
+        let serving = tonic::transport::Server::builder()
+            .add_service(AuthorizationServer::new(judge.clone()))
+            .serve_with_incoming_shutdown(TcpListenerStream::new(listener), async {
+                let _dropped = stopped.await;
+            });
+        (judge, stop, tokio::spawn(serving))
     };
-    let serving = serve(listener);
+    let (_, stop, serving) = serve(listener);
     let (world, to) = asking(Some(at), Protocol::Grpc(()), |_| {}).await;
     assert_eq!(world.ask(to, ask("yes")).await.status, 200);
-    serving.abort();
-    // Its connections end with it, at their next turn.
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    let listener = soon(async {
-        loop {
-            match TcpListener::bind(at).await {
-                Ok(listener) => return listener,
-                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
-    });
-    let _serving = serve(listener.await);
+    drop(stop);
+    // The server ends once its connections are closed.
+    soon(serving).await.unwrap().unwrap();
+    let (restarted, _stop, _) = serve(TcpListener::bind(at).await.unwrap());
     assert_eq!(world.ask(to, ask("yes")).await.status, 200);
+    assert_eq!(restarted.0.lock().len(), 1);
 }

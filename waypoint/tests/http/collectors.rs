@@ -228,6 +228,7 @@ async fn metrics_lose_what_telemetry_takes_from_them() {
     world
         .until_counted(&["istio_response_bytes_count", "source_principal=\"spiffe"])
         .await;
+    world.until_counted(&["istio_requests_total{"]).await;
     let page = world.metrics.render();
     let count = page
         .lines()

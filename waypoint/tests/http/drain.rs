@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A waypoint that is to end: what is under way is carried to its end, and nobody is cut off who was about to speak.
 
+use std::time::Duration;
+
 use proto::waypoint::Protocol;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -39,7 +41,7 @@ async fn who_is_about_to_ask_is_answered_for_the_last_time() {
 
 #[tokio::test]
 async fn who_keeps_silent_is_let_go_after_a_while_and_what_was_upgraded_goes_on() {
-    let mut world = World::new().await;
+    let mut world = World::with_drain_idle_timeout(Duration::from_millis(50)).await;
     let to = world.service("app", &[application("app").await]);
     world.serve("app", Protocol::Http1, vec![]);
     let listener = tokio::net::TcpListener::bind(("127.0.0.2", 0))

@@ -46,11 +46,27 @@ pub(crate) fn id(text: &str) -> SpiffeId {
     text.parse().unwrap()
 }
 
+/// Only guards against a hang.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// For timeouts that are not under test: none fires before [`soon`] does.
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(600);
+
+fn tunnel_config() -> hbone::Config {
+    hbone::Config {
+        certificate_timeout: LONG_TIMEOUT,
+        connect_timeout: LONG_TIMEOUT,
+        handshake_timeout: LONG_TIMEOUT,
+        response_timeout: LONG_TIMEOUT,
+        ..hbone::Config::default()
+    }
+}
+
 /// Fails a test that hangs instead of letting it hang.
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), future)
+    tokio::time::timeout(HANG_TIMEOUT, future)
         .await
-        .expect("not done within 20 s")
+        .expect("the test hangs")
 }
 
 pub(crate) struct World {
@@ -67,6 +83,10 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) async fn new() -> Self {
+        Self::with_drain_idle_timeout(LONG_TIMEOUT).await
+    }
+
+    pub(crate) async fn with_drain_idle_timeout(drain_idle_timeout: Duration) -> Self {
         let authority = Arc::new(TestAuthority::new("root"));
         let state = Arc::new(State::new());
         let metrics = Metrics::default();
@@ -95,13 +115,14 @@ impl World {
             certificates,
             recorder: Recorder::new(metrics.clone(), workers.count()),
             workers,
-            hbone: hbone::Config::default(),
+            hbone: tunnel_config(),
             limits: Limits {
                 tunnels: 100,
                 connections: 1000,
                 requests_per_endpoint: 100,
                 idle_connections: 100,
             },
+            drain_idle_timeout,
             draining,
         }));
         let home = waypoint.workers.assign_home();
@@ -122,7 +143,7 @@ impl World {
             metrics,
             waypoint: address,
             process,
-            pool: Pool::new(hbone::Config::default(), Arc::new(own)),
+            pool: Pool::new(tunnel_config(), Arc::new(own)),
             services: 1,
             shutdown,
         };
@@ -373,7 +394,7 @@ impl World {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let found = tokio::time::timeout(Duration::from_secs(5), looking).await;
+        let found = tokio::time::timeout(HANG_TIMEOUT, looking).await;
         assert!(found.is_ok(), "{parts:?} in {}", self.metrics.render());
     }
 }

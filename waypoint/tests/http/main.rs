@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
 
 mod harness;
+mod rules;
+mod stalled;
 
 mod authorizers;
 mod collectors;

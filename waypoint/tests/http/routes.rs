@@ -5,47 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use http::{Request, Response, StatusCode};
+use http::{Response, StatusCode};
 use http_body_util::Full;
 use proto::waypoint::{
-    Destination, DirectResponse, Fault, Header, HeaderModifier, HttpBackend, HttpFilter, HttpMatch,
-    HttpRule, Mirror, Protocol, Redirect, Retry, Share, Timeouts, ValueMatch,
+    DirectResponse, Fault, Header, HeaderModifier, HttpBackend, HttpMatch, Protocol, Redirect,
+    Retry, Share, Timeouts, ValueMatch,
     fault::{Abort, Delay, abort::Status},
     http_backend::Target,
     http_filter::Kind,
     value_match::Value,
 };
 
-use crate::harness::{World, application, get, host, speaking};
-
-fn destination(name: &str) -> Destination {
-    Destination {
-        namespace: "shop".into(),
-        hostname: host(name).to_string(),
-        port: 80,
-        protocol: Protocol::Http1.into(),
-        traffic_policy: None,
-    }
-}
-
-pub(crate) fn to(name: &str, weight: u32) -> HttpBackend {
-    HttpBackend {
-        weight,
-        target: Some(Target::Destination(destination(name))),
-        filters: vec![],
-    }
-}
-
-fn rule(backends: Vec<HttpBackend>) -> HttpRule {
-    HttpRule {
-        backends,
-        ..HttpRule::default()
-    }
-}
-
-fn filter(kind: Kind) -> HttpFilter {
-    HttpFilter { kind: Some(kind) }
-}
+use crate::harness::{HANG_TIMEOUT, World, application, get, host, speaking};
+use crate::rules::{filter, rule, to};
+use crate::stalled;
 
 fn if_header(name: &str, value: &str) -> HttpMatch {
     HttpMatch {
@@ -186,12 +159,15 @@ async fn rules_answer_delay_and_fail_on_purpose() {
         }),
         abort: None,
     });
-    // Its time begins after the delay.
-    slow.timeouts = Some(Timeouts {
+    world.service("stalled", &[stalled::application().await.0]);
+    let mut limited = rule(vec![to("stalled", 1)]);
+    limited.matches = vec![if_header("x-try", "limited")];
+    limited.fault = slow.fault;
+    limited.timeouts = Some(Timeouts {
         request: Some((DELAY * 9 / 10).try_into().unwrap()),
         backend_request: None,
     });
-    let rules = vec![direct, failing, unavailable, slow];
+    let rules = vec![direct, failing, unavailable, limited, slow];
     world.serve("front", Protocol::Http1, rules);
     let asking = |value: &str| {
         let mut request = get("/");
@@ -215,6 +191,10 @@ async fn rules_answer_delay_and_fail_on_purpose() {
     let answer = world.get(front, "/").await;
     assert_eq!(answer.seen()["app"], "front");
     assert!(began.elapsed() >= DELAY);
+    // The request timeout starts after the delay.
+    let began = Instant::now();
+    assert_eq!(world.ask(front, asking("limited")).await.status, 504);
+    assert!(began.elapsed() >= DELAY + DELAY * 9 / 10);
     world
         .until_counted(&["istio_requests_total", "response_flags=\"FI\"", "\"507\""])
         .await;
@@ -232,45 +212,7 @@ async fn a_service_without_endpoints_is_answered_503_and_says_why() {
 
 #[tokio::test]
 async fn copies_are_sent_and_nobody_waits_for_their_answers() {
-    let mut world = World::new().await;
-    let seen = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&seen);
-    let copy = speaking(move |request: Request<hyper::body::Incoming>| {
-        let counted = Arc::clone(&counted);
-        async move {
-            let bytes = http_body_util::BodyExt::collect(request.into_body())
-                .await
-                .unwrap()
-                .to_bytes()
-                .len();
-            counted.fetch_add(bytes, Ordering::SeqCst);
-            tokio::time::sleep(Duration::from_secs(30)).await;
-            Response::new(Full::default())
-        }
-    })
-    .await;
-    let front = world.service("front", &[application("front").await]);
-    world.service("copy", &[copy]);
-    let mut mirrored = rule(vec![to("front", 1)]);
-    mirrored.filters = vec![filter(Kind::Mirror(Mirror {
-        destination: Some(destination("copy")),
-        numerator: 100,
-        denominator: 100,
-    }))];
-    world.serve("front", Protocol::Http1, vec![mirrored]);
-    let began = Instant::now();
-    let request = Request::post("/")
-        .header("host", "app.shop")
-        .body(Full::from("12345"))
-        .unwrap();
-    let answer = world.ask(front, request).await;
-    assert_eq!(answer.seen()["bytes"], 5);
-    assert!(began.elapsed() < Duration::from_secs(10));
-    let end = Instant::now() + Duration::from_secs(5);
-    while seen.load(Ordering::SeqCst) != 5 {
-        assert!(Instant::now() < end, "the copy has not come");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    stalled::mirrored_request().await;
 }
 
 #[tokio::test]
@@ -316,40 +258,17 @@ async fn an_endpoint_that_is_not_there_costs_no_request() {
 /// K02, and K04 where the limit is that of one attempt alone: who answers in time is not touched by it.
 #[tokio::test]
 async fn whoever_takes_too_long_is_given_up() {
+    let limit = Duration::from_millis(100);
+    for timeouts in stalled::timeouts(limit) {
+        assert!(stalled::timed_out_request(timeouts).await >= limit);
+    }
     let mut world = World::new().await;
-    let slow = speaking(|_| async {
-        tokio::time::sleep(Duration::from_secs(30)).await;
-        Response::new(Full::default())
-    })
-    .await;
-    let front = world.service("front", &[slow]);
     let prompt = world.service("prompt", &[application("prompt").await]);
-    let limit = Some(prost_types::Duration {
-        seconds: 1,
-        nanos: 0,
-    });
-    let whole = Timeouts {
-        request: limit,
-        backend_request: None,
-    };
-    let attempt = Timeouts {
-        request: None,
-        backend_request: limit,
-    };
-    for (case, timeouts) in [("K02", whole), ("K04", attempt)] {
-        let limited = |name| {
-            let mut limited = rule(vec![to(name, 1)]);
-            limited.timeouts = Some(timeouts);
-            vec![limited]
-        };
-        world.serve("front", Protocol::Http1, limited("front"));
-        world.serve("prompt", Protocol::Http1, limited("prompt"));
-        let began = Instant::now();
-        let answer = world.get(front, "/").await;
-        assert_eq!(answer.status, 504, "{case}");
-        assert_eq!(answer.body, "UT: upstream request timeout\n", "{case}");
-        assert!(began.elapsed() < Duration::from_secs(5), "{case}");
-        assert_eq!(world.get(prompt, "/").await.status, 200, "{case}");
+    for timeouts in stalled::timeouts(HANG_TIMEOUT) {
+        let mut limited = rule(vec![to("prompt", 1)]);
+        limited.timeouts = Some(timeouts);
+        world.serve("prompt", Protocol::Http1, vec![limited]);
+        assert_eq!(world.get(prompt, "/").await.status, 200, "{timeouts:?}");
     }
 }
 

@@ -116,7 +116,7 @@ async fn a_route_may_go_by_claims_of_a_token_that_was_verified() {
                 .collect(),
             ..wire::HttpMatch::default()
         }],
-        backends: vec![crate::routes::to(backend, 1)],
+        backends: vec![crate::rules::to(backend, 1)],
         ..wire::HttpRule::default()
     };
     let rules = vec![
