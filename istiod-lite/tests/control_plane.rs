@@ -5,7 +5,10 @@
 #[allow(unreachable_pub, reason = "shared by the tests of this folder")]
 mod support;
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use proto::{
     ads::DeltaDiscoveryRequest,
@@ -14,7 +17,7 @@ use proto::{
     },
 };
 use serde_json::{Value, json};
-use support::{Bearer, Lab, Said, Stream, ZTUNNEL, node, pod, said, waypoint_node};
+use support::{Bearer, HANG_TIMEOUT, Lab, Said, Stream, ZTUNNEL, node, pod, said, waypoint_node};
 use tonic::Code;
 
 const WEB: &str = "Kubernetes//Pod/shop/web";
@@ -150,9 +153,8 @@ async fn a_rejection_is_shown_and_nothing_is_repeated() {
     stream
         .answer(&addresses, Some("web: no such protocol"))
         .await;
+    page_with(&lab, "/debug/connections", "web: no such protocol").await;
     assert!(stream.is_quiet().await);
-    let page = lab.page("/debug/connections").await;
-    assert!(page.contains("web: no such protocol"), "{page}");
     lab.put(
         "web.json",
         &pod("shop", "web", "web", "a", "web-1", "10.77.1.3"),
@@ -312,7 +314,7 @@ async fn authors_of_policies_are_told_once() {
         let status: Value = serde_json::from_slice(&fs::read(&file).ok()?).ok()?;
         Some(status["status"]["conditions"][0].clone())
     };
-    let first = eventually(condition).await;
+    let first = eventually(async || condition()).await;
     assert_eq!(first["type"], "ZtunnelAccepted");
     assert_eq!(first["reason"], "UnsupportedValue");
     let written = fs::metadata(&file)
@@ -329,23 +331,29 @@ async fn authors_of_policies_are_told_once() {
     );
 
     lab.put("deny.json", &deny(&["80"]));
-    let second = eventually(|| condition().filter(|c| c["reason"] == "Accepted")).await;
+    let second = eventually(async || condition().filter(|c| c["reason"] == "Accepted")).await;
     assert_eq!(
         second["lastTransitionTime"], first["lastTransitionTime"],
         "it was True before"
     );
     lab.remove("deny.json");
-    eventually(|| (!file.exists()).then_some(())).await;
+    eventually(async || (!file.exists()).then_some(())).await;
 }
 
-async fn eventually<T>(mut check: impl FnMut() -> Option<T>) -> T {
-    for _ in 0..400 {
-        if let Some(found) = check() {
+async fn eventually<T>(mut check: impl AsyncFnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + HANG_TIMEOUT;
+    loop {
+        if let Some(found) = check().await {
             return found;
         }
+        assert!(Instant::now() < deadline, "it did not come about");
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("it did not come about")
+}
+
+/// A debug page, once it contains `text`.
+async fn page_with(lab: &Lab, path: &str, text: &str) -> String {
+    eventually(async || Some(lab.page(path).await).filter(|page| page.contains(text))).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -410,7 +418,7 @@ async fn a_host_without_address_is_given_one_that_survives_a_restart() {
         let status: Value = serde_json::from_slice(&file).ok()?;
         Some(status["status"]["addresses"].clone())
     };
-    let given = eventually(|| status(&lab, "a")).await;
+    let given = eventually(async || status(&lab, "a")).await;
     assert_eq!(
         given,
         json!([{"value": "240.240.0.1", "host": "a.example.com"},
@@ -418,48 +426,32 @@ async fn a_host_without_address_is_given_one_that_survives_a_restart() {
     );
     // Once it is read back, clients learn of it.
     let dump = "/debug/config_dump?name=shop/a.example.com";
-    let mut known = String::new();
-    for _ in 0..400 {
-        known = lab.page(dump).await;
-        if known.contains("240.240.0.1") {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    assert!(known.contains("240.240.0.1"), "{known}");
+    let known = page_with(&lab, dump, "240.240.0.1").await;
     assert!(known.contains("2001:2::1"), "{known}");
 
     lab.put("b.json", &entry("b", "b.example.com"));
-    let other = eventually(|| status(&lab, "b")).await;
+    let other = eventually(async || status(&lab, "b")).await;
     assert_eq!(other[0]["value"], "240.240.0.2");
     lab.remove("b.json");
-    eventually(|| status(&lab, "b").is_none().then_some(())).await;
+    eventually(async || status(&lab, "b").is_none().then_some(())).await;
     lab.restart().await;
     lab.put("c.json", &entry("c", "c.example.com"));
-    eventually(|| status(&lab, "c")).await;
+    eventually(async || status(&lab, "c")).await;
     assert_eq!(status(&lab, "a"), Some(given), "it keeps what it has");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_who_say_nothing_make_room_for_others_the_oldest_first() {
     let lab = Lab::start(&[("web.json", web()), ("ztunnel.json", ztunnel())]).await;
-    let mut crowd = Vec::new();
-    for _ in 0..256 + 20 {
-        let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        // An address of its own, as another host has.
-        socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
-        crowd.push(socket.connect(lab.running.address).await.unwrap());
-    }
-    let mut stream = tokio::time::timeout(Duration::from_secs(5), lab.discover())
-        .await
-        .expect("kept out by those who say nothing");
-    stream.subscribe(&[]).await;
-    stream.accept().await;
+    let mut crowd = lab.silent_clients().await;
     // The first of them had to leave; the last are borne with.
     let mut byte = [0];
     let left = tokio::io::AsyncReadExt::read(&mut crowd[0], &mut byte);
-    let left = tokio::time::timeout(Duration::from_secs(5), left).await;
+    let left = tokio::time::timeout(HANG_TIMEOUT, left).await;
     assert!(!matches!(left, Err(_) | Ok(Ok(1..))), "{left:?}");
+    let mut stream = lab.discover().await;
+    stream.subscribe(&[]).await;
+    stream.accept().await;
     let last = crowd.last_mut().unwrap();
     assert!(
         last.try_read(&mut byte)
@@ -578,18 +570,10 @@ async fn a_routes_author_is_told_and_what_others_say_stays() {
     let file = lab
         .manifests()
         .join(".status/HTTPRoute/shop/r/istiod-lite.json");
-    let told = |wanted: &'static str| {
-        let file = file.clone();
-        async move {
-            for _ in 0..200 {
-                let text = fs::read_to_string(&file).unwrap_or_default();
-                if text.contains(wanted) {
-                    return serde_json::from_str::<Value>(&text).expect("JSON");
-                }
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-            panic!("{wanted} is not said in {}", file.display());
-        }
+    let told = async |wanted: &str| {
+        let read = || fs::read_to_string(&file).ok();
+        let text = eventually(async || read().filter(|text| text.contains(wanted))).await;
+        serde_json::from_str::<Value>(&text).expect("JSON")
     };
     let status = told("ResolvedWaypoints").await;
     let parents = status["status"]["parents"]

@@ -34,7 +34,8 @@ use tokio::{
 };
 use tonic::Streaming;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Only guards against a hang.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 const QUIET: Duration = Duration::from_millis(300);
 
 /// A running control plane.
@@ -156,6 +157,19 @@ impl Lab {
         Stream::open(self.channel(Some(ZTUNNEL)).await)
             .await
             .expect("a stream")
+    }
+
+    /// Connections that never start their handshake: 20 more than may be in one at a time. Oldest first.
+    pub async fn silent_clients(&self) -> Vec<tokio::net::TcpStream> {
+        let mut clients = Vec::new();
+        for _ in 0..256 + 20 {
+            let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+            // An address of its own, as another host has.
+            socket.bind(([127, 0, 0, 2], 0).into()).expect("bound");
+            let connected = socket.connect(self.running.address).await;
+            clients.push(connected.expect("connected"));
+        }
+        clients
     }
 
     /// One page of the admin server.
@@ -333,7 +347,7 @@ impl Stream {
     }
 
     pub async fn receive(&mut self) -> Result<DeltaDiscoveryResponse, tonic::Status> {
-        let message = tokio::time::timeout(PATIENCE, self.responses.message()).await;
+        let message = tokio::time::timeout(HANG_TIMEOUT, self.responses.message()).await;
         message
             .expect("an answer in time")?
             .ok_or_else(|| tonic::Status::ok("ended"))

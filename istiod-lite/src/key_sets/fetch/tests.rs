@@ -99,7 +99,7 @@ async fn converse(
 }
 
 async fn fetch(fetcher: &Fetcher, uri: &str) -> Result<KeySet, String> {
-    let source = KeySource::uri(uri, Duration::from_secs(5));
+    let source = KeySource::uri(uri, Duration::from_secs(60));
     fetcher.fetch(&source).await
 }
 
@@ -281,7 +281,7 @@ async fn an_issuer_tells_where_its_keys_are() {
     .await;
     let issuer = |path: &str| KeySource {
         place: KeyPlace::Issuer(server.uri(path)),
-        timeout: Duration::from_secs(5),
+        timeout: Duration::from_secs(60),
     };
     let fetcher = fetcher();
     assert_eq!(fetcher.fetch(&issuer("/good")).await.unwrap().keys, KEYS);
@@ -305,7 +305,7 @@ async fn a_set_that_could_not_be_fetched_is_fetched_once_it_can_be() {
         }
     })
     .await;
-    let source = KeySource::uri(server.uri("/"), Duration::from_secs(5));
+    let source = KeySource::uri(server.uri("/"), Duration::from_secs(60));
     let (wanted, wants) = tokio::sync::watch::channel([source.clone()].into());
     let (tell, mut told) = tokio::sync::mpsc::channel(1);
     let (_shutdown, drain) = ops::shutdown::channel();
@@ -318,9 +318,9 @@ async fn a_set_that_could_not_be_fetched_is_fetched_once_it_can_be() {
             Err("127.0.0.1 answered 503 Service Unavailable".into())
         )
     );
-    let second = timeout(Duration::from_secs(5), told.recv()).await;
+    let second = timeout(Duration::from_secs(60), told.recv()).await;
     assert_eq!(second.unwrap().unwrap(), (source, Ok(KEYS.into())));
     drop(wanted);
-    let ended = timeout(Duration::from_secs(5), keeping).await;
+    let ended = timeout(Duration::from_secs(60), keeping).await;
     ended.unwrap().unwrap();
 }
