@@ -36,6 +36,9 @@ mod watch;
 #[doc(hidden)]
 pub mod fuzzing;
 
+#[cfg(test)]
+mod format_v1;
+
 pub use api::{Api, Client, Connection, ConnectionError, Follow, RequestError};
 pub use directory::Directory;
 pub use k8s_openapi;
