@@ -11,6 +11,8 @@ pub mod waypoint;
 mod api_server;
 mod envoy;
 mod files;
+#[cfg(test)]
+mod format_v1;
 
 use anyhow::Result;
 use clap::Subcommand;

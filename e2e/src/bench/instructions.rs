@@ -56,7 +56,7 @@ pub struct Plan {
 
 /// What the work took, by name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Figures {
+pub(super) struct Figures {
     /// The cargo that came with the compiler. Another one makes other code: a reason for differences that nobody made.
     compiler: String,
     instructions: BTreeMap<String, u64>,
