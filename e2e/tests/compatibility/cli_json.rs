@@ -1,0 +1,115 @@
+// SPDX-License-Identifier: Apache-2.0
+//! What scripts read from the command line tools against a running mesh: JSON keys, exit codes and value aliases.
+
+use std::process::Command;
+
+use anyhow::Result;
+use serde_json::Value;
+
+use crate::golden::Names;
+use crate::lab::{self, WAYPOINT, port_forward};
+use crate::programs;
+
+/// Help pages do not list aliases.
+const PS_ALIASES: [(&str, &[&str]); 5] = [
+    ("certificates", &["certificate", "certs", "cert"]),
+    ("connections", &["connection", "cons"]),
+    ("policies", &["policy", "pol", "p"]),
+    ("services", &["service", "svc", "s"]),
+    ("workloads", &["workload", "w"]),
+];
+
+#[test]
+fn ambient_keeps_its_json_keys_exit_codes_and_aliases() {
+    lab::check("ambient-json", |names| {
+        lab::send_traffic()?;
+        let lab = lab::lab();
+        let connection = lab.hold("shop/client", lab.v4("shop/web-a", 9000)?)?;
+        for (kind, aliases) in PS_ALIASES {
+            let subject = format!("ps {kind}");
+            add_output(names, &subject, ambient(&format!("{subject} -o json"))?)?;
+            let expected = table_heading(kind)?;
+            for alias in aliases {
+                if !expected.is_empty() && table_heading(alias)? == expected {
+                    names.add(&subject, &format!("(alias={alias})"));
+                }
+            }
+        }
+        add_output(names, "check", ambient("check -o json")?)?;
+        let denied = ambient("explain shop/stranger vault.shop:80 -o json")?;
+        add_output(names, "explain denied", denied)?;
+        let waypoint = port_forward(WAYPOINT, 15000)?;
+        let line = format!("explain shop/client behind-json.shop:80 --waypoint {waypoint} -o json");
+        add_output(names, "explain --waypoint", ambient(&line)?)?;
+        for (enforcer, target) in [
+            ("ztunnel", "selector: {matchLabels: {app: web}}"),
+            (
+                "waypoint",
+                "targetRefs: [{kind: Service, name: behind-json}]",
+            ),
+        ] {
+            let policy = tempfile::NamedTempFile::new()?;
+            let head = "kind: AuthorizationPolicy\nmetadata: {name: deny, namespace: shop}";
+            let spec = format!("spec: {{{target}, action: DENY, rules: [{{}}]}}");
+            std::fs::write(
+                &policy,
+                format!("apiVersion: security.istio.io/v1\n{head}\n{spec}"),
+            )?;
+            let istiod = port_forward("istiod-lite", 8080)?;
+            let waypoint = port_forward(WAYPOINT, 15000)?;
+            let line = format!("explain --istiod {istiod} --waypoint {waypoint} -o json");
+            let mut command = ambient(&line)?;
+            command.arg("--policy").arg(policy.path());
+            add_output(names, &format!("explain --policy of {enforcer}"), command)?;
+        }
+        let line = "ambient waypoint generate -n shop --for all --revision blue -o json";
+        add_output(names, "waypoint generate", programs::command(line))?;
+        connection.release().map(drop)
+    });
+}
+
+fn ambient(arguments: &str) -> Result<Command> {
+    let ztunnel = port_forward("node-a", 15000)?;
+    let line = format!("ambient {arguments} --ztunnel {ztunnel}");
+    Ok(programs::command(&line))
+}
+
+fn table_heading(kind: &str) -> Result<String> {
+    let table = String::from_utf8(ambient(&format!("ps {kind}"))?.output()?.stdout)?;
+    Ok(table.lines().next().unwrap_or_default().replace(' ', ""))
+}
+
+#[test]
+fn e2e_and_preflight_keep_their_json_keys_and_exit_codes() {
+    lab::check("tools-json", |names| {
+        let lab = lab::lab();
+        let mut status = Command::new(programs::path("e2e"));
+        status.args(["status", "--lab", lab.name(), "--output", "json"]);
+        add_output(names, "e2e status", status)?;
+        let empty = tempfile::tempdir()?;
+        let root = empty.path().display();
+        let preflight = format!("preflight --output json --host-root {root}");
+        for (subject, place, arguments) in [
+            ("e2e resolve", "shop/client", "resolve web.shop --edns 1232"),
+            ("e2e traffic", "shop/client", "traffic get vault.shop:80"),
+            ("e2e traffic refused", "node-a", "traffic greet 127.0.0.1:9"),
+            ("redirect preflight without CNI", "node-a", &preflight),
+        ] {
+            let program = programs::path(subject.split(' ').next().unwrap());
+            let mut command = lab.command(&["exec", place, "--"]);
+            command.arg(program).args(arguments.split(' '));
+            add_output(names, subject, command)?;
+        }
+        Ok(())
+    });
+}
+
+fn add_output(names: &mut Names, subject: &str, mut command: Command) -> Result<()> {
+    let output = command.output()?;
+    let document: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    names.add_json(subject, &document);
+    if let Some(code) = output.status.code() {
+        names.add(subject, &format!("(exit={code})"));
+    }
+    Ok(())
+}

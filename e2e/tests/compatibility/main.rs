@@ -1,0 +1,16 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Compatibility with the released version: every name that it exposed still exists. See `README.md`.
+
+#![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
+
+mod access_log;
+mod admin;
+mod chart;
+mod cli_json;
+mod cni;
+mod command_line;
+mod golden;
+mod lab;
+mod metrics;
+mod programs;
+mod source;

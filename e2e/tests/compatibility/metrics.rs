@@ -1,0 +1,63 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Metrics as they are scraped: names, types, label names and the values of enumerated labels.
+
+use e2e::telemetry::Metrics;
+
+use crate::admin::DAEMONS;
+use crate::{cni, lab};
+
+const ENUMERATED_LABELS: [&str; 15] = [
+    "component",
+    "connection_security_policy",
+    "flag",
+    "le",
+    "lookup",
+    "mode",
+    "reason",
+    "reporter",
+    "request_protocol",
+    "request_query_type",
+    "response_code_class",
+    "response_flags",
+    "result",
+    "type",
+    "url",
+];
+
+#[test]
+fn scraped_metrics_keep_their_types_and_labels() {
+    lab::check("metrics", |names| {
+        lab::send_traffic()?;
+        // A malformed request, which the node agent counts.
+        cni::call_agent("POST /cmddel", &0.into())?;
+        for (daemon, place) in DAEMONS {
+            let port = match daemon {
+                "waypoint" | "ztunnel" => 15020,
+                _ => 15014,
+            };
+            let page = lab::request(place, port, "GET /metrics")?.body;
+            let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+            for (family, kind) in types.filter_map(|line| line.split_once(' ')) {
+                names.add(&format!("{daemon} {family}"), &format!("({kind})"));
+            }
+            for sample in Metrics::parse(&page).samples() {
+                // The labels of a histogram are listed once, with its count.
+                if sample.name.ends_with("_sum") {
+                    continue;
+                }
+                let subject = format!("{daemon} {}", sample.name);
+                names.add(&subject, "(sample)");
+                for (label, value) in &sample.labels {
+                    if label != "le" && sample.labels.contains_key("le") {
+                        continue;
+                    }
+                    match ENUMERATED_LABELS.contains(&label.as_str()) {
+                        true => names.add(&subject, &format!("{label}={value}")),
+                        false => names.add(&subject, label),
+                    }
+                }
+            }
+        }
+        Ok(())
+    });
+}

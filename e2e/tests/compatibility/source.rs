@@ -1,0 +1,199 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Names that a lab cannot provoke cheaply, looked up in the source. No file or type name is pinned, so code may move.
+//!
+//! A short word such as `timeout` occurs in many places. So the names on one line of a `rare-*` file must occur together:
+//! in one file, or in one serialized type.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::LazyLock;
+
+use crate::golden::{self, Names, is_identifier};
+
+const METRIC_PREFIXES: [&str; 7] = [
+    "citadel_",
+    "culvert_",
+    "istio_",
+    "pilot_",
+    "redirect_",
+    "tokio_",
+    "workload_manager_",
+];
+
+/// The code of the mesh and of `ambient`, one text per file.
+static PRODUCT: LazyLock<Vec<String>> = LazyLock::new(|| read(&golden::checkout()));
+/// The code of the `e2e` program. It is kept apart because it repeats many names of the mesh.
+static LAB: LazyLock<Vec<String>> = LazyLock::new(|| read(&golden::checkout().join("e2e/src")));
+
+#[test]
+fn annotations_and_labels_keep_their_names() {
+    let mut names = Names::default();
+    for literal in PRODUCT.iter().flat_map(|code| literals(code)) {
+        let Some((domain, name)) = literal.split_once('/') else {
+            continue;
+        };
+        let is_name = |text: &str| is_identifier(&text.replace(['.', '-'], "_"));
+        if domain.ends_with(".io") && is_name(domain) && is_name(name) {
+            names.add(&format!("{domain}/"), name);
+        }
+    }
+    golden::check("annotations", &names);
+}
+
+#[test]
+fn metrics_keep_their_names() {
+    let mut names = Names::default();
+    for literal in PRODUCT.iter().flat_map(|code| literals(code)) {
+        let has_prefix = METRIC_PREFIXES.iter().any(|it| literal.starts_with(it));
+        if has_prefix && is_identifier(&literal) {
+            names.add(&literal, "declared");
+        }
+    }
+    golden::check("metric-names", &names);
+}
+
+#[test]
+fn rare_labels_values_and_keys_keep_their_names() {
+    check_groups("rare-literals", PRODUCT.iter().map(|code| literals(code)));
+}
+
+#[test]
+fn variables_of_the_lab_keep_their_names() {
+    check_groups("rare-lab-literals", LAB.iter().map(|code| literals(code)));
+}
+
+#[test]
+fn rare_json_keys_keep_their_names() {
+    let files = PRODUCT.iter().chain(LAB.iter());
+    check_groups("rare-json", files.flat_map(|code| serialized_types(code)));
+}
+
+#[test]
+fn rare_access_log_fields_keep_their_names() {
+    let files = PRODUCT.iter().filter(|code| code.contains("tracing::"));
+    let fields = files.map(|code| {
+        let assigned = code.lines().filter_map(|line| line.split_once(" = "));
+        let assigned = assigned.filter(|(_, value)| value.ends_with(','));
+        assigned.map(|(name, _)| name.trim().to_owned()).collect()
+    });
+    check_groups("rare-log-fields", fields);
+}
+
+/// Requires for each line of the file one group that has all its names.
+fn check_groups(file: &str, groups: impl Iterator<Item = BTreeSet<String>>) {
+    let groups: Vec<_> = groups.collect();
+    let mut missing = Names::default();
+    for (subject, names) in Names::read(file).lines() {
+        let closest = groups.iter().min_by_key(|it| names.difference(it).count());
+        missing.extend(subject, names.difference(closest.unwrap()));
+    }
+    missing.report_missing(file).unwrap();
+}
+
+/// The Rust files below `directory`, without tests and comments.
+fn read(directory: &Path) -> Vec<String> {
+    const SKIPPED: [&str; 8] = [
+        "benches", "e2e", "examples", "fuzz", "fuzzing", "target", "testing", "tests",
+    ];
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        let stem = path.file_stem().unwrap().to_string_lossy();
+        if stem.starts_with('.') || SKIPPED.contains(&&*stem) {
+            continue;
+        }
+        if path.is_dir() {
+            files.extend(read(&path));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(product_code(&std::fs::read_to_string(&path).unwrap()));
+        }
+    }
+    files
+}
+
+fn product_code(text: &str) -> String {
+    let mut code = String::new();
+    let mut lines = text.lines();
+    while let Some(line) = lines.next() {
+        if line == "#[cfg(test)]" {
+            // The item ends with the first unindented line that closes something.
+            lines.find(|line| !line.starts_with(' ') && line.ends_with([';', '}']));
+        } else if !line.trim_start().starts_with("//") {
+            code.extend([line, "\n"]);
+        }
+    }
+    code
+}
+
+/// The texts between quotes within a line: string literals, and harmless pieces of code between two of them.
+fn literals(code: &str) -> BTreeSet<String> {
+    let quoted = code.lines().flat_map(|line| line.split('"').skip(1));
+    quoted.map(golden::escape).collect()
+}
+
+/// For each type that derives `Serialize`, its keys or variants as serde writes them. Relies on rustfmt's layout.
+fn serialized_types(code: &str) -> Vec<BTreeSet<String>> {
+    let items = code.split("#[derive(").skip(1);
+    let types = items.filter_map(|item| {
+        let (derives, rest) = item.split_once(")]")?;
+        let (head, body) = rest.split_once(" {\n")?;
+        let case = attribute(head, "rename_all");
+        derives.contains("Serialize").then(|| members(body, case))
+    });
+    types.collect()
+}
+
+fn members(body: &str, case: Option<&str>) -> BTreeSet<String> {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let lines = body.lines().filter(|line| !line.is_empty());
+    let (mut members, mut attributes) = (BTreeSet::new(), String::new());
+    for line in lines.take_while(|line| indent(line) >= indent(body)) {
+        let text = line.trim_start();
+        if indent(line) > indent(body) || !text.starts_with(char::is_alphabetic) {
+            attributes.push_str(text);
+            continue;
+        }
+        let declaration = match text.starts_with("pub ") || text.starts_with("pub(") {
+            true => text.split_once(' ').unwrap().1,
+            false => text,
+        };
+        let name = declaration.split([':', '(', ',', ' ']).next().unwrap();
+        if !attributes.contains("skip)") {
+            let explicit = attribute(&attributes, "rename").map(str::to_owned);
+            members.insert(explicit.unwrap_or_else(|| rename(name, case)));
+        }
+        attributes.clear();
+    }
+    members
+}
+
+fn attribute<'a>(attributes: &'a str, key: &str) -> Option<&'a str> {
+    let (_, value) = attributes.split_once(&format!("{key} = \""))?;
+    value.split('"').next()
+}
+
+/// Applies `#[serde(rename_all = CASE)]` to a field or variant.
+fn rename(name: &str, case: Option<&str>) -> String {
+    let words = name.split('_').filter(|word| !word.is_empty());
+    let pascal: String = words
+        .map(|word| word[..1].to_uppercase() + &word[1..])
+        .collect();
+    let separated = |separator: &str| -> String {
+        let letters = pascal.char_indices().map(|(at, letter)| {
+            let starts_word = at > 0 && letter.is_uppercase();
+            let separator = if starts_word { separator } else { "" };
+            format!("{separator}{}", letter.to_ascii_lowercase())
+        });
+        letters.collect()
+    };
+    match case {
+        Some("camelCase") => pascal[..1].to_lowercase() + &pascal[1..],
+        Some("PascalCase") => pascal,
+        Some("kebab-case") => separated("-"),
+        Some("snake_case") => separated("_"),
+        Some("SCREAMING_SNAKE_CASE") => separated("_").to_uppercase(),
+        Some("lowercase") => name.to_lowercase(),
+        Some("UPPERCASE") => name.to_uppercase(),
+        _ => name.to_owned(),
+    }
+}
