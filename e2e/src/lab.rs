@@ -300,7 +300,7 @@ fn share_root(state: &StateDir) -> Result<()> {
     Ok(())
 }
 
-const START_DEADLINE: Duration = Duration::from_secs(90);
+const START_DEADLINE: Duration = Duration::from_secs(180);
 
 /// Standard input ends with whoever started the lab; `e2e down` sends a signal.
 async fn wait_for_the_end(stop: CancellationToken) {

@@ -56,7 +56,7 @@ impl ControlPlane {
         let cluster = self.state.cluster();
         let netns = self.state.netns(&Place::ControlPlane(cluster));
         let mut last = String::from("not asked yet");
-        for _attempt in 0..300 {
+        for _attempt in 0..1200 {
             match probe::fetch(&netns, ADMIN, "/ready").await {
                 Ok(answer) if answer.status == 200 && self.state.root_certificates().exists() => {
                     return Ok(());

@@ -14,9 +14,9 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use crate::traffic::http;
 
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// One failed probe makes a pod unready, so a pause of a busy machine must not fail it.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+pub const TIMEOUT: Duration = Duration::from_secs(2);
+/// For a container that is ready. One failed probe makes it unready, so a pause of a busy machine must not fail it.
+pub const READY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A check of one container.
 #[derive(Debug, Clone)]
@@ -58,7 +58,7 @@ impl Check {
     }
 
     /// Asks from inside the node's namespace; the answer says why if it is no.
-    pub async fn ask(&self, node: &Netns, address: IpAddr) -> Result<(), String> {
+    pub async fn ask(&self, node: &Netns, address: IpAddr, limit: Duration) -> Result<(), String> {
         let port = match self {
             Self::Nothing => return Ok(()),
             Self::Http { port, .. } | Self::Tcp { port } => *port,
@@ -82,9 +82,9 @@ impl Check {
                 Self::Tcp { .. } | Self::Nothing => Ok(()),
             }
         };
-        tokio::time::timeout(PROBE_TIMEOUT, attempt)
+        tokio::time::timeout(limit, attempt)
             .await
-            .unwrap_or_else(|_| Err(format!("no answer from {target} in {PROBE_TIMEOUT:?}")))
+            .unwrap_or_else(|_| Err(format!("no answer from {target} in {limit:?}")))
     }
 }
 

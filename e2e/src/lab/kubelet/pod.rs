@@ -20,7 +20,7 @@ use super::Shared;
 use super::running::{Backoff, FIRST_BACKOFF, LONGEST_BACKOFF, Running};
 use crate::lab::container::{Process, Variables};
 use crate::lab::objects::Holder;
-use crate::lab::probe::Check;
+use crate::lab::probe::{self, Check};
 use crate::lab::progress;
 use crate::lab::sandbox::Sandbox;
 use crate::lab::volumes::{Volume, volumes};
@@ -313,8 +313,13 @@ impl PodLife {
             let mut changed = false;
             for container in containers.iter_mut() {
                 changed |= container.keep_running(&self.shared.programs, &netns, &mut complaint);
+                let limit = if container.ready {
+                    probe::READY_TIMEOUT
+                } else {
+                    probe::TIMEOUT
+                };
                 let answer = match container.child {
-                    Some(_) => container.check.ask(node, address.into()).await,
+                    Some(_) => container.check.ask(node, address.into(), limit).await,
                     None => Err("not running".into()),
                 };
                 changed |= container.ready != answer.is_ok();
