@@ -76,7 +76,8 @@ pub async fn start(
     let cluster = Cluster::open(&config.source).await?;
     let (origin, material) = origin(&config, &cluster).await?;
     let lifetimes = config.authority.lifetimes;
-    let authority = LiveAuthority::open(&material, lifetimes, SystemTime::now())?;
+    let settle_time = config.authority.root_settle_time;
+    let authority = LiveAuthority::open(&material, lifetimes, settle_time, SystemTime::now())?;
     let authority = Arc::new(authority);
     let tokens = Arc::new(open_tokens(&config.tokens, &cluster)?);
     let listener = bind(config.listen).await?;
@@ -93,8 +94,12 @@ pub async fn start(
         source_problems: Arc::default(),
     };
     let source = cluster.source(&config.mesh.root_namespace)?;
-    let (leadership, campaign) =
-        cluster.leadership(&config.mesh.root_namespace, &config.replica, drain.clone());
+    let (leadership, campaign) = cluster.leadership(
+        &config.mesh.root_namespace,
+        &config.replica,
+        config.lease,
+        drain.clone(),
+    );
     let conditions = Conditions {
         writer: cluster.status_writer(&config.revisions)?,
         leadership: leadership.clone(),
@@ -105,6 +110,7 @@ pub async fn start(
         state.clone(),
         (conditions, fetcher),
         cluster.client(),
+        config.poll_interval,
         known,
         drain.clone(),
     );
@@ -144,7 +150,8 @@ pub async fn start(
         let (root, replica) = (root.clone(), config.replica.clone());
         let (asked, drain) = (asked.clone(), drain.clone());
         tokio::spawn(Box::pin(async move {
-            replicas::tell_each_other(client, &root, &replica, asked, drain).await;
+            replicas::tell_each_other(client, &root, &replica, asked, config.poll_interval, drain)
+                .await;
         }))
     });
     upkeep.start();
@@ -241,7 +248,7 @@ async fn origin(config: &Config, cluster: &Cluster) -> anyhow::Result<(Origin, M
         (None, Some(client)) => {
             let namespace = &config.mesh.root_namespace;
             let secrets = Secrets::new(client, namespace, trust_domain.clone());
-            Origin::secrets(secrets).await
+            Origin::secrets(secrets, config.poll_interval).await
         }
         (None, None) => {
             let now = SystemTime::now();

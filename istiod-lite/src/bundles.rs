@@ -14,18 +14,16 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{facts::NamespacedName, translate::backend_tls};
 
-/// How often they are asked for; one that is named anew is at once.
-const AGAIN: Duration = Duration::from_secs(5);
-
 /// The certificates of a ConfigMap, or why there are none; nothing where there is no such ConfigMap.
 pub type Bundle = Option<Result<String, String>>;
 
 /// Tells of each that is wanted what it holds, whenever that has changed. One of which the server can't be asked stays as it
-/// was.
+/// was. They are read every `poll_interval`, and a newly named one at once.
 pub async fn keep(
     mut wanted: watch::Receiver<BTreeSet<NamespacedName>>,
     told: mpsc::Sender<(NamespacedName, Bundle)>,
     client: Client,
+    poll_interval: Duration,
     drain: DrainSignal,
 ) {
     let mut known: BTreeMap<NamespacedName, Bundle> = BTreeMap::new();
@@ -55,7 +53,7 @@ pub async fn keep(
         }
         tokio::select! {
             changed = wanted.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(AGAIN), if !known.is_empty() || !wanted.borrow().is_empty() => {}
+            () = tokio::time::sleep(poll_interval), if !known.is_empty() || !wanted.borrow().is_empty() => {}
             () = drain.requested() => return,
         }
     }

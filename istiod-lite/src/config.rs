@@ -13,6 +13,8 @@ use spiffe::TrustDomain;
 use crate::{
     authenticate::NodeAccount,
     ca::{Lifetimes, ServingName},
+    leader::LeaseTimes,
+    replicas,
     translate::{Mesh, Ranges},
 };
 
@@ -110,6 +112,23 @@ pub struct Arguments {
     /// Longest lifetime that a client may ask for [MAX_WORKLOAD_CERT_TTL; 2160h]
     #[arg(long)]
     max_cert_ttl: Option<String>,
+    /// During a root rotation, how long after it was sent new roots a proxy is assumed to have them
+    /// [CA_ROOT_SETTLE_TIME; 10s]
+    #[arg(long)]
+    root_settle_time: Option<String>,
+    /// How often to read what is not watched: the CA's Secret, the CA ConfigMaps of BackendTLSPolicies, and the other
+    /// replicas' certificate records; at most 20s [KUBERNETES_POLL_INTERVAL; 5s]
+    #[arg(long)]
+    poll_interval: Option<String>,
+    /// How long other replicas wait for the leader to renew its Lease before they take over [LEASE_DURATION; 15s]
+    #[arg(long)]
+    lease_duration: Option<String>,
+    /// How long the leader keeps writing without a renewal; less than the Lease's duration [LEASE_RENEW_DEADLINE; 10s]
+    #[arg(long)]
+    lease_renew_deadline: Option<String>,
+    /// Pause between attempts to acquire or renew the Lease; less than the renew deadline [LEASE_RETRY_PERIOD; 2s]
+    #[arg(long)]
+    lease_retry_period: Option<String>,
 }
 
 /// What the program needs.
@@ -127,6 +146,10 @@ pub struct Config {
     pub revisions: Vec<String>,
     /// What this replica is called among others.
     pub replica: String,
+    /// The timers of the leader election.
+    pub lease: LeaseTimes,
+    /// How often objects that are not watched are read from the API server.
+    pub poll_interval: Duration,
     /// What is the same for the whole mesh.
     pub mesh: Mesh,
     /// The certificate authority.
@@ -161,6 +184,8 @@ pub struct AuthorityConfig {
     pub serving_names: Vec<ServingName>,
     /// How long certificates live.
     pub lifetimes: Lifetimes,
+    /// How long after it was sent new roots a proxy is assumed to have them.
+    pub root_settle_time: Duration,
 }
 
 /// How callers prove who they are.
@@ -268,6 +293,14 @@ impl Config {
                 .mistakes
                 .push("default-cert-ttl: is longer than max-cert-ttl".to_owned());
         }
+        let root_settle_time = reader.duration(
+            &a.root_settle_time,
+            "root-settle-time",
+            "CA_ROOT_SETTLE_TIME",
+            "10s",
+        );
+        let poll_interval = reader.poll_interval(a);
+        let lease = reader.lease(a);
         let cacerts = reader.given(&a.cacerts, "CACERTS_DIR").map(PathBuf::from);
         let image = format!("culvert/waypoint:{}", env!("CARGO_PKG_VERSION"));
         let waypoint_image = reader.text(&a.waypoint_image, "WAYPOINT_IMAGE", &image);
@@ -290,6 +323,8 @@ impl Config {
             monitoring,
             revisions,
             replica,
+            lease,
+            poll_interval,
             mesh: Mesh {
                 cluster_id,
                 cluster_domain,
@@ -306,6 +341,7 @@ impl Config {
                     default: default_ttl,
                     max: max_ttl,
                 },
+                root_settle_time,
             },
             tokens: TokenConfig {
                 authority: token_authority,
@@ -472,6 +508,46 @@ impl Reader<'_> {
         })
     }
 
+    fn poll_interval(&mut self, a: &Arguments) -> Duration {
+        let (name, variable) = ("poll-interval", "KUBERNETES_POLL_INTERVAL");
+        let interval = self.duration(&a.poll_interval, name, variable, "5s");
+        // A replica that polls less often misses its heartbeats.
+        let limit = replicas::BEAT;
+        if interval > limit {
+            self.mistakes
+                .push(format!("--{name} ({variable}): is longer than {limit:?}"));
+        }
+        interval
+    }
+
+    fn lease(&mut self, a: &Arguments) -> LeaseTimes {
+        let known = self.mistakes.len();
+        let times = LeaseTimes {
+            duration: self.duration(&a.lease_duration, "lease-duration", "LEASE_DURATION", "15s"),
+            renew_deadline: self.duration(
+                &a.lease_renew_deadline,
+                "lease-renew-deadline",
+                "LEASE_RENEW_DEADLINE",
+                "10s",
+            ),
+            retry_period: self.duration(
+                &a.lease_retry_period,
+                "lease-retry-period",
+                "LEASE_RETRY_PERIOD",
+                "2s",
+            ),
+        };
+        let ordered =
+            times.retry_period < times.renew_deadline && times.renew_deadline < times.duration;
+        if !ordered && self.mistakes.len() == known {
+            self.mistakes.push(
+                "--lease-renew-deadline (LEASE_RENEW_DEADLINE): must be longer than --lease-retry-period and shorter than \
+                 --lease-duration".to_owned(),
+            );
+        }
+        times
+    }
+
     fn log(&mut self) -> LogConfig {
         let format = match self.environment.get("LOG_FORMAT").map(String::as_str) {
             None | Some("" | "plain") => Format::Plain,
@@ -557,6 +633,39 @@ mod tests {
         let name = ServingName::Dns("istiod.istio-system.svc".into());
         assert_eq!(config.authority.serving_names, [name]);
         assert_eq!(config.authority.lifetimes, Lifetimes::default());
+        let lease = config.lease;
+        let timers = [
+            config.authority.root_settle_time,
+            config.poll_interval,
+            lease.duration,
+            lease.renew_deadline,
+            lease.retry_period,
+        ];
+        assert_eq!(timers, [10, 5, 15, 10, 2].map(Duration::from_secs));
+    }
+
+    #[test]
+    fn by_default_a_holder_stops_before_another_may_begin() {
+        let lease = read(&[], &LEAST).expect("valid").lease;
+        // An attempt that hangs, and the pause before the next one, fit in between.
+        assert!(lease.retry_period + lease.request_timeout() < lease.renew_deadline);
+        assert!(lease.renew_deadline + lease.request_timeout() < lease.duration);
+    }
+
+    #[test]
+    fn timers_that_would_break_a_protocol_are_refused() {
+        for (argument, named) in [
+            ("--lease-duration=10s", "--lease-renew-deadline"),
+            ("--lease-retry-period=10s", "--lease-renew-deadline"),
+            ("--lease-duration=0s", "--lease-duration"),
+            ("--poll-interval=21s", "--poll-interval"),
+        ] {
+            let mistakes = read(&[argument], &LEAST).expect_err(argument).0;
+            assert!(
+                matches!(&mistakes[..], [one] if one.starts_with(named)),
+                "{argument}: {mistakes:?}"
+            );
+        }
     }
 
     #[test]

@@ -87,6 +87,7 @@ impl Controller {
         state: State,
         (conditions, fetcher): (Conditions, Fetcher),
         client: Option<Client>,
+        poll_interval: Duration,
         ready: ReadyHandle,
         drain: DrainSignal,
     ) {
@@ -99,7 +100,7 @@ impl Controller {
         let (named, names) = watch::channel(BTreeSet::new());
         let (bundle_told, bundles) = mpsc::channel(16);
         if let Some(client) = client {
-            let keeping = bundles::keep(names, bundle_told, client, drain.clone());
+            let keeping = bundles::keep(names, bundle_told, client, poll_interval, drain.clone());
             tokio::spawn(Box::pin(keeping));
         }
         let controller = Self {

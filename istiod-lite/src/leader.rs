@@ -2,8 +2,8 @@
 //! Which of several replicas writes: the one that holds a Lease. All of them serve.
 //!
 //! ```text
-//!  nobody's, given back, or untouched for DURATION ──taken──► held ──renewed every ROUND──► held
-//!                             not renewed for DEADLINE, which is sooner than that ──► nothing is written here any more
+//!  nobody's, given back, or untouched for its duration ──taken──► held ──renewed every retry period──► held
+//!                             not renewed within the deadline, which is sooner than that ──► nothing is written here any more
 //! ```
 //! A holder goes by its own clock, from before it asked; others by theirs, from when they saw the Lease change. So it has
 //! stopped to write before another begins, whatever their clocks say, also where it slept in between: whoever writes asks
@@ -25,14 +25,26 @@ use tokio::time::Instant;
 use crate::status;
 
 const NAME: &str = "istiod-lite-leader";
-/// How long a Lease that nobody touches is its holder's.
-const DURATION: Duration = Duration::from_secs(15);
-/// How long its holder believes so.
-const DEADLINE: Duration = Duration::from_secs(10);
-/// Between one attempt and the next.
-const ROUND: Duration = Duration::from_secs(2);
-/// For one attempt, so that one that hangs leaves time for others.
-const PATIENCE: Duration = Duration::from_secs(4);
+/// Assumed for a Lease that has a holder and no duration.
+const UNSTATED_DURATION: Duration = Duration::from_secs(15);
+
+/// The timers of the election, named as in Kubernetes' client-go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaseTimes {
+    /// How long other replicas wait for a renewal. It is written to the Lease, and they use that value.
+    pub duration: Duration,
+    /// How long the holder keeps writing without a renewal; shorter than `duration`.
+    pub renew_deadline: Duration,
+    /// The pause between two attempts; shorter than `renew_deadline`.
+    pub retry_period: Duration,
+}
+
+impl LeaseTimes {
+    /// For one attempt, so that one that hangs leaves time for others.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.renew_deadline / 5 * 2
+    }
+}
 
 /// Whether this replica may write. Clones say the same.
 #[derive(Debug, Clone)]
@@ -57,6 +69,7 @@ pub fn campaign(
     client: Client,
     namespace: &str,
     replica: &str,
+    times: LeaseTimes,
     drain: DrainSignal,
 ) -> (Leadership, JoinHandle<()>) {
     let (until, receiver) = watch::channel(None);
@@ -64,6 +77,7 @@ pub fn campaign(
         path: format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"),
         name: format!("{replica}_{:016x}", rand::random::<u64>()),
         client,
+        times,
         observed: Observed::default(),
         until,
     };
@@ -77,6 +91,7 @@ struct Candidate {
     path: String,
     /// As holder.
     name: String,
+    times: LeaseTimes,
     observed: Observed,
     until: watch::Sender<Option<Instant>>,
 }
@@ -84,11 +99,13 @@ struct Candidate {
 impl Candidate {
     async fn run(mut self, drain: DrainSignal) {
         let mut told = Told::default();
+        let timeout = self.times.request_timeout();
         loop {
             let asked = Instant::now();
-            match tokio::time::timeout(PATIENCE, self.round()).await {
+            match tokio::time::timeout(timeout, self.round()).await {
                 Ok(Ok(true)) => {
-                    self.until.send_replace(Some(asked + DEADLINE));
+                    self.until
+                        .send_replace(Some(asked + self.times.renew_deadline));
                     told.failing = false;
                 }
                 Ok(Ok(false)) => {
@@ -101,14 +118,14 @@ impl Candidate {
             }
             told.leads(self.is_leader(), &self.name);
             tokio::select! {
-                () = tokio::time::sleep(ROUND) => {}
+                () = tokio::time::sleep(self.times.retry_period) => {}
                 () = drain.requested() => break,
             }
         }
         if self.is_leader() {
             self.until.send_replace(None);
             // Who can't be told waits until it is over.
-            let _best_effort = tokio::time::timeout(PATIENCE, self.give_back()).await;
+            let _best_effort = tokio::time::timeout(timeout, self.give_back()).await;
         }
     }
 
@@ -124,11 +141,13 @@ impl Candidate {
         let step = self
             .observed
             .step(&self.name, found.as_ref(), Instant::now());
+        // Rounded up: other replicas must not take over early.
+        let seconds = self.times.duration.as_millis().div_ceil(1000);
         let spec = match &step {
             Step::Wait => return Ok(false),
             Step::Renew => json!({ "renewTime": now() }),
             Step::Take { transitions } => json!({
-                "holderIdentity": self.name, "leaseDurationSeconds": DURATION.as_secs(),
+                "holderIdentity": self.name, "leaseDurationSeconds": seconds,
                 "acquireTime": now(), "renewTime": now(), "leaseTransitions": transitions,
             }),
         };
@@ -200,6 +219,8 @@ struct Found {
     /// Empty where it was given back.
     holder: String,
     transitions: i32,
+    /// As its holder has written it.
+    duration: Duration,
 }
 
 impl Found {
@@ -208,10 +229,14 @@ impl Found {
             RequestError::Broken(format!("Lease {NAME} is not understood: {error}"))
         })?;
         let spec = lease.spec.unwrap_or_default();
+        let seconds = spec.lease_duration_seconds.map(i32::unsigned_abs);
         Ok(Self {
             version: lease.metadata.resource_version.unwrap_or_default(),
             holder: spec.holder_identity.unwrap_or_default(),
             transitions: spec.lease_transitions.unwrap_or_default(),
+            duration: seconds.map_or(UNSTATED_DURATION, |seconds| {
+                Duration::from_secs(seconds.into())
+            }),
         })
     }
 }
@@ -244,7 +269,7 @@ impl Observed {
         }
         match &self.0 {
             Some((version, since)) if *version == found.version => {
-                if now.duration_since(*since) < DURATION {
+                if now.duration_since(*since) < found.duration {
                     return Step::Wait;
                 }
                 take
@@ -299,6 +324,7 @@ mod tests {
             version: version.to_owned(),
             holder: holder.to_owned(),
             transitions: 3,
+            duration: Duration::from_secs(15),
         }
     }
 
@@ -329,8 +355,15 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_stops_before_another_may_begin() {
-        // An attempt that hangs, and the look before the next one, fit in between.
-        assert!(ROUND + PATIENCE < DEADLINE && DEADLINE + PATIENCE < DURATION);
+    fn the_duration_is_the_one_that_the_holder_wrote() {
+        let lease = |spec| Found::of(json!({ "spec": spec })).expect("a Lease");
+        let long = lease(
+            json!({"holderIdentity": "a", "leaseDurationSeconds": 60, "leaseTransitions": 3}),
+        );
+        let (mut it, start) = (Observed::default(), Instant::now());
+        let mut seen = |after| it.step("b", Some(&long), start + Duration::from_secs(after));
+        assert_eq!([0, 59, 60].map(&mut seen), [Step::Wait, Step::Wait, TAKEN]);
+        let unstated = lease(json!({"holderIdentity": "a"}));
+        assert_eq!(unstated.duration, UNSTATED_DURATION);
     }
 }

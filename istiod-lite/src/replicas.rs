@@ -16,10 +16,8 @@ use tokio::time::Instant;
 use crate::{authority::Asked, ca::Record, status};
 
 const NAME: &str = "istiod-lite-authority";
-/// Between one look and the next.
-const ROUND: Duration = Duration::from_secs(5);
 /// How often to write though there is nothing new to say, which tells others that this one lives.
-const BEAT: Duration = Duration::from_secs(20);
+pub(crate) const BEAT: Duration = Duration::from_secs(20);
 /// For one request.
 const PATIENCE: Duration = Duration::from_secs(4);
 
@@ -30,6 +28,7 @@ pub async fn tell_each_other(
     namespace: &str,
     replica: &str,
     asked: Asked,
+    poll_interval: Duration,
     drain: DrainSignal,
 ) {
     let mut board = Board {
@@ -43,7 +42,7 @@ pub async fn tell_each_other(
     loop {
         board.look().await;
         tokio::select! {
-            () = tokio::time::sleep(ROUND) => {}
+            () = tokio::time::sleep(poll_interval) => {}
             () = drain.requested() => break,
         }
     }

@@ -88,12 +88,14 @@ impl Cluster {
         &self,
         namespace: &str,
         replica: &str,
+        times: leader::LeaseTimes,
         drain: DrainSignal,
     ) -> (Leadership, Option<JoinHandle<()>>) {
         match self.client() {
             None => (Leadership::alone(), None),
             Some(client) => {
-                let (leadership, campaign) = leader::campaign(client, namespace, replica, drain);
+                let (leadership, campaign) =
+                    leader::campaign(client, namespace, replica, times, drain);
                 (leadership, Some(campaign))
             }
         }

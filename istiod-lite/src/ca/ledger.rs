@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use spiffe::SpiffeId;
@@ -15,8 +15,12 @@ use super::rotation::{Anchor, Holder};
 use crate::authenticate::Caller;
 
 /// The certificates that are in use.
-#[derive(Debug, Default)]
-pub(super) struct Ledger(Mutex<BTreeMap<(String, SpiffeId), Entry>>);
+#[derive(Debug)]
+pub(super) struct Ledger {
+    entries: Mutex<BTreeMap<(String, SpiffeId), Entry>>,
+    /// How long an answer may be in flight, or be lost and requested again, before its holder is assumed to have it.
+    settle_time: Duration,
+}
 
 #[derive(Debug)]
 struct Entry {
@@ -32,20 +36,27 @@ pub(super) struct Issue {
 }
 
 impl Ledger {
+    pub(super) fn new(settle_time: Duration) -> Self {
+        Self {
+            entries: Mutex::default(),
+            settle_time,
+        }
+    }
+
     pub(super) fn note(&self, caller: &Caller, identity: &SpiffeId, issue: Issue, now: Instant) {
         let Issue {
             roots,
             under,
             until,
         } = issue;
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         let key = (caller.pod.uid.clone(), identity.clone());
         // Who had none before trusts nobody until this one has arrived.
-        let changed = entries
+        let settles = entries
             .get(&key)
             .and_then(|before| match before.holder.roots == roots {
-                true => before.holder.changed,
-                false => Some(now),
+                true => before.holder.settles,
+                false => Some(now + self.settle_time),
             });
         let holder = Holder {
             identity: identity.clone(),
@@ -53,7 +64,7 @@ impl Ledger {
             roots,
             under,
             until,
-            changed,
+            settles,
         };
         let caller = caller.clone();
         entries.insert(key, Entry { caller, holder });
@@ -62,8 +73,8 @@ impl Ledger {
     /// As if the time had passed that an answer may be under way.
     #[cfg(test)]
     pub(super) fn settle(&self) {
-        for entry in self.0.lock().values_mut() {
-            entry.holder.changed = None;
+        for entry in self.entries.lock().values_mut() {
+            entry.holder.settles = None;
         }
     }
 
@@ -73,7 +84,7 @@ impl Ledger {
         now: SystemTime,
         mut may_ask: impl FnMut(&Caller, &SpiffeId) -> bool,
     ) -> Vec<Holder> {
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         entries.retain(|_, Entry { caller, holder }| {
             holder.until > now && may_ask(caller, &holder.identity)
         });

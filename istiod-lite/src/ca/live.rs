@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Mutex, RwLock};
 use spiffe::SpiffeId;
@@ -62,6 +62,7 @@ impl LiveAuthority {
     pub fn open(
         material: &Material,
         lifetimes: Lifetimes,
+        settle_time: Duration,
         now: SystemTime,
     ) -> Result<Self, CaError> {
         let authority = Authority::read(material, lifetimes)?;
@@ -77,7 +78,7 @@ impl LiveAuthority {
                 problem: None,
                 waits: Vec::new(),
             }),
-            ledger: Ledger::default(),
+            ledger: Ledger::new(settle_time),
             others: Mutex::new(Heard::of_nobody()),
         })
     }

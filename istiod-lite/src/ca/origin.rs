@@ -30,8 +30,6 @@ const PLUGGED_IN: &str = "cacerts";
 const OWN: &str = "istio-ca-secret";
 /// Marks a root of the mesh's own that Istio was told to keep as if it were plugged in.
 const GENERATED: &str = "istio-generated";
-/// How often Secrets are asked for.
-const ASK_EVERY: Duration = Duration::from_secs(5);
 
 /// What is read again when it changes.
 #[derive(Debug)]
@@ -57,10 +55,10 @@ impl Origin {
     }
 
     /// The cluster's Secrets. Waits for as long as the API server can't be asked.
-    pub async fn secrets(mut secrets: Secrets) -> (Self, Material) {
+    pub async fn secrets(mut secrets: Secrets, poll_interval: Duration) -> (Self, Material) {
         let material = secrets.first().await;
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(secrets.follow(sender));
+        tokio::spawn(secrets.follow(sender, poll_interval));
         (Self::Secrets(receiver), material)
     }
 
@@ -134,9 +132,13 @@ impl Secrets {
         }
     }
 
-    async fn follow(mut self, news: mpsc::Sender<Result<Material, CaError>>) {
+    async fn follow(
+        mut self,
+        news: mpsc::Sender<Result<Material, CaError>>,
+        poll_interval: Duration,
+    ) {
         loop {
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(poll_interval).await;
             let found = match self.find().await {
                 Ok(found) => self.news(found),
                 // Whoever may not ask has to be told; that a server is lost is told by those who follow it.

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use spiffe::SpiffeId;
 use time::OffsetDateTime;
@@ -20,9 +20,6 @@ use x509_parser::certificate::X509Certificate;
 use xxhash_rust::xxh64::Xxh64;
 
 use super::replicas::{Behind, Other, Others};
-
-/// How long an answer may be under way, or be lost and asked for again, before its holder counts as one who has it.
-pub(super) const SETTLE: Duration = Duration::from_secs(10);
 
 /// A root as those who verify know it: by name and key. Issued anew for the same key it is the same.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,8 +106,8 @@ pub(super) struct Holder {
     pub(super) roots: Arc<BTreeSet<Anchor>>,
     pub(super) under: Anchor,
     pub(super) until: SystemTime,
-    /// When other roots came with it than before, if that ever was.
-    pub(super) changed: Option<Instant>,
+    /// If it came with other roots than the one before: from when the holder is assumed to have received it.
+    pub(super) settles: Option<Instant>,
 }
 
 impl Holder {
@@ -120,8 +117,7 @@ impl Holder {
 
     /// Whether what it got last has arrived.
     pub(super) fn is_settled(&self, now: Instant) -> bool {
-        let settled = |since: Instant| now.saturating_duration_since(since) >= SETTLE;
-        self.changed.is_none_or(settled)
+        self.settles.is_none_or(|settles| now >= settles)
     }
 
     pub(super) fn label(&self) -> String {
@@ -301,6 +297,8 @@ fn labels(roots: &[&Root]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn anchor(name: &str) -> Anchor {
@@ -334,7 +332,7 @@ mod tests {
             roots: Arc::new(trusts.iter().map(|name| anchor(name)).collect()),
             under: anchor(under),
             until: SystemTime::UNIX_EPOCH,
-            changed: None,
+            settles: None,
         }
     }
 
@@ -393,7 +391,7 @@ mod tests {
         all[1] = holder("db", &["old", "new"], "old");
         check(BOTH, SIGNED, &all, ("new", &["new", "old"], &[]));
         // Who has just been told may not have heard it.
-        all[1].changed = Some(Instant::now());
+        all[1].settles = Some(Instant::now() + Duration::from_secs(3600));
         check(
             BOTH,
             SIGNED,

@@ -68,7 +68,9 @@ impl Ca {
 
 fn open(directory: &TempDir) -> LiveAuthority {
     let material = Material::in_directory(directory.path()).unwrap();
-    LiveAuthority::open(&material, Lifetimes::default(), now()).unwrap()
+    // Tests end it by `Ledger::settle`.
+    let settle_time = Duration::from_secs(3600);
+    LiveAuthority::open(&material, Lifetimes::default(), settle_time, now()).unwrap()
 }
 
 fn proxy(node: &str) -> Caller {
