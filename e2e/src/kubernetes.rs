@@ -12,6 +12,7 @@ mod admin;
 mod certificates;
 mod cluster;
 mod gate;
+mod pool;
 mod server;
 
 pub use admin::{Admin, End, TokenRequest, definition, path};

@@ -48,7 +48,7 @@ impl ControlPlane {
         programs: &Path,
         root: &Path,
         source: Source<'_>,
-        variables: &[(&str, &Path)],
+        variables: &[(&str, &str)],
     ) -> Result<Self> {
         std::fs::create_dir_all(root)?;
         let state = root.join("state");
@@ -131,6 +131,15 @@ impl ControlPlane {
         let id = self.process.id().context("the process has ended")?;
         let id = nix::unistd::Pid::from_raw(i32::try_from(id)?);
         nix::sys::signal::kill(id, signal).context("cannot signal istiod-lite")
+    }
+
+    /// Ends it by SIGTERM and waits until it has exited.
+    pub async fn terminate(&mut self) -> Result<()> {
+        self.signal(nix::sys::signal::Signal::SIGTERM)?;
+        let ended = tokio::time::timeout(PATIENCE, self.process.wait()).await;
+        let status = ended.context("istiod-lite still runs after SIGTERM")??;
+        ensure!(status.success(), "istiod-lite ended with {status}");
+        Ok(())
     }
 
     pub async fn stop(mut self) -> Result<()> {

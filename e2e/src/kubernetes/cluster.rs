@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use super::admin::Admin;
 use super::certificates::{USERS, kubeconfig, kubeconfig_by_token};
 use super::gate::Gate;
+use super::pool::{self, Origin, Pooled};
 use super::server::{AUDIT, ISSUER, Server, Terms};
 use crate::environment::Environment;
 
@@ -26,13 +27,45 @@ pub struct Write {
     pub uri: String,
 }
 
-/// An API server with nothing in it but what it makes itself. All of it ends when it is dropped.
+/// An API server with nothing in it but what it makes itself. When it is dropped, the server ends or goes back to the pool.
 pub struct Cluster {
-    server: Server,
+    server: Checkout,
     /// The way that the kubeconfig for others takes; the administrator has another.
     pub gate: Gate,
     admin: Admin,
     folder: Folder,
+    /// How much of the audit log is from earlier users of the server.
+    audit_offset: usize,
+}
+
+/// The server for as long as a cluster uses it.
+struct Checkout {
+    /// `None` only while this is dropped.
+    server: Option<Server>,
+    /// Set if it belongs to the pool.
+    origin: Option<Origin>,
+}
+
+impl Drop for Checkout {
+    fn drop(&mut self) {
+        if let (Some(server), Some(origin)) = (self.server.take(), self.origin.take()) {
+            pool::give_back(Pooled { server, origin });
+        }
+    }
+}
+
+impl std::ops::Deref for Checkout {
+    type Target = Server;
+
+    fn deref(&self) -> &Server {
+        self.server.as_ref().expect("taken only by drop")
+    }
+}
+
+impl std::ops::DerefMut for Checkout {
+    fn deref_mut(&mut self) -> &mut Server {
+        self.server.as_mut().expect("taken only by drop")
+    }
 }
 
 /// Where its files lie.
@@ -56,18 +89,35 @@ impl Cluster {
     /// Returns when it is ready.
     pub async fn start() -> Result<Self> {
         let folder = tempfile::tempdir().context("a folder for the cluster")?;
-        let terms = Terms::of_test(folder.path())?;
-        Self::begin(Folder::Own(folder), terms).await
+        let server = launch(folder.path(), Terms::of_test(folder.path())?).await?;
+        Self::connect(server, Folder::Own(folder)).await
     }
 
-    /// The same on terms of one's own, with its files in a folder that is there.
+    /// The same on a server from this process's pool, emptied first. A server is started only if none is idle.
+    pub async fn pooled() -> Result<Self> {
+        let folder = Folder::Own(tempfile::tempdir().context("a folder for the cluster")?);
+        let Some(Pooled { server, origin }) = pool::take() else {
+            let own = tempfile::tempdir().context("a folder for the server")?;
+            let server = launch(own.path(), Terms::of_test(own.path())?).await?;
+            let mut cluster = Self::connect(server, folder).await?;
+            cluster.server.origin = Some(Origin::record(own, &cluster.admin).await?);
+            return Ok(cluster);
+        };
+        let mut cluster = Self::connect(server, folder).await?;
+        origin.restore(&cluster.server, &cluster.admin).await?;
+        cluster.server.origin = Some(origin);
+        cluster.audit_offset = cluster.audit_log().len();
+        Ok(cluster)
+    }
+
+    /// As [`Self::start`], on terms of one's own, with its files in a folder that is there.
     pub async fn start_at(folder: &Path, terms: Terms) -> Result<Self> {
-        Self::begin(Folder::Given(folder.to_owned()), terms).await
+        let server = launch(folder, terms).await?;
+        Self::connect(server, Folder::Given(folder.to_owned())).await
     }
 
-    async fn begin(folder: Folder, terms: Terms) -> Result<Self> {
-        let programs = crate::tools::servers(&Environment::of_process())?;
-        let server = Server::start(&programs, folder.path(), terms).await?;
+    /// Writes the users' kubeconfigs into `folder` and waits until the server is ready.
+    async fn connect(server: Server, folder: Folder) -> Result<Self> {
         let address = server.terms.address;
         let gate = Gate::to(address).await?;
         for user in USERS {
@@ -75,25 +125,36 @@ impl Cluster {
                 "admin" => address,
                 _ => gate.address,
             };
-            let file = kubeconfig(folder.path(), user, &format!("https://{way}"));
+            let file = kubeconfig(&server.folder, user, &format!("https://{way}"));
             std::fs::write(folder.path().join(format!("{user}.json")), file.to_string())
                 .context("cannot write a kubeconfig")?;
         }
         let admin = Admin::of(&folder.path().join("admin.json")).await?;
         let mut cluster = Self {
-            server,
+            server: Checkout {
+                server: Some(server),
+                origin: None,
+            },
             gate,
             admin,
             folder,
+            audit_offset: 0,
         };
         cluster.ready().await?;
         Ok(cluster)
     }
 
+    /// The complete lines of the server's audit log; the last line may be half written.
+    fn audit_log(&self) -> String {
+        let mut log = std::fs::read_to_string(self.server.folder.join(AUDIT)).unwrap_or_default();
+        log.truncate(log.rfind('\n').map_or(0, |end| end + 1));
+        log
+    }
+
     /// For whoever holds the token in a file, which is read again and again; without a detour.
     pub fn kubeconfig_by_token(&self, token: &Path) -> Value {
         let server = format!("https://{}", self.server.terms.address);
-        kubeconfig_by_token(self.folder.path(), &server, token)
+        kubeconfig_by_token(&self.server.folder, &server, token)
     }
 
     /// For whoever is tried, through the gate.
@@ -108,9 +169,8 @@ impl Cluster {
 
     /// All that `replica-a`, `replica-b` and the test have changed, or tried to, in order.
     pub fn writes(&self) -> Result<Vec<Write>> {
-        let log = std::fs::read_to_string(self.folder.path().join(AUDIT)).unwrap_or_default();
-        // The last line may be half written.
-        let whole = log.rfind('\n').map_or("", |end| &log[..end]);
+        let log = self.audit_log();
+        let whole = log.get(self.audit_offset..).unwrap_or_default();
         let read = |line: &str| {
             let event: Value = serde_json::from_str(line).context("the audit's log")?;
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -129,7 +189,7 @@ impl Cluster {
         let name = name.context("the pod has no account")?;
         let token = self.token(pod, ISSUER).await?;
         let server = format!("https://{}", self.gate.address);
-        let mut file = kubeconfig(self.folder.path(), name, &server);
+        let mut file = kubeconfig(&self.server.folder, name, &server);
         file["users"][0]["user"] = json!({ "token": token });
         let path = self.folder.path().join(format!("{name}.json"));
         std::fs::write(&path, file.to_string()).context("cannot write a kubeconfig")?;
@@ -163,8 +223,8 @@ impl Cluster {
     }
 
     /// Takes the API server away; what is stored stays.
-    pub async fn kill(&mut self) -> Result<()> {
-        self.server.kill().await
+    pub fn kill(&mut self) -> Result<()> {
+        self.server.kill()
     }
 
     /// Gives it back.
@@ -207,6 +267,11 @@ impl Cluster {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
+}
+
+async fn launch(folder: &Path, terms: Terms) -> Result<Server> {
+    let programs = crate::tools::servers(&Environment::of_process())?;
+    Server::start(&programs, folder, terms).await
 }
 
 impl std::ops::Deref for Cluster {

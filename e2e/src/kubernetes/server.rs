@@ -3,13 +3,14 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use tokio::process::{Child, Command};
+use serde_json::{Value, json};
 
 use super::certificates;
-use crate::plane::{free_port, get};
+use crate::plane::{free_port, get, post};
 
 /// Two processors that others use as well make half a minute of a few seconds.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -52,12 +53,26 @@ impl Terms {
 /// Killed when it is dropped.
 pub(super) struct Server {
     programs: PathBuf,
-    folder: PathBuf,
+    pub(super) folder: PathBuf,
     etcd: SocketAddr,
     pub(super) terms: Terms,
-    _store: Child,
-    api: Child,
-    controllers: Option<Child>,
+    store: Process,
+    api: Process,
+    controllers: Option<Process>,
+}
+
+/// A child process that is killed when it is dropped. It belongs to no runtime, so it can outlive a test's.
+struct Process {
+    child: Child,
+    /// It has been reaped, so its id may be another process's.
+    ended: bool,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _already_gone = self.child.kill();
+        let _reaped = self.child.wait();
+    }
 }
 
 /// The program of the API server, and what its log is called.
@@ -101,7 +116,7 @@ impl Server {
             folder: folder.to_owned(),
             etcd,
             terms,
-            _store: store,
+            store,
             api,
             controllers: None,
         })
@@ -109,6 +124,10 @@ impl Server {
 
     /// Starts the controllers, as the administrator.
     pub(super) fn start_controllers(&mut self) -> Result<()> {
+        let address = format!("https://{}", self.terms.address);
+        let kubeconfig = certificates::kubeconfig(&self.folder, "admin", &address);
+        std::fs::write(self.folder.join("controllers.json"), kubeconfig.to_string())
+            .context("cannot write a kubeconfig")?;
         let program = self.programs.join(CONTROLLER_MANAGER);
         ensure!(
             program.is_file(),
@@ -120,7 +139,7 @@ impl Server {
         let mut controllers = Command::new(program);
         controllers
             .args([
-                file("kubeconfig", "admin.json"),
+                file("kubeconfig", "controllers.json"),
                 file("service-account-private-key-file", "accounts.key"),
                 file("root-ca-file", "ca.crt"),
             ])
@@ -138,15 +157,25 @@ impl Server {
         alive(&mut self.api, API_SERVER, &log_of(&self.terms, API_SERVER))
     }
 
-    /// The API server's process, while there is one.
+    /// The API server's process, until it has been seen to end.
     pub(super) fn pid(&self) -> Option<u32> {
-        self.api.id()
+        (!self.api.ended).then(|| self.api.child.id())
+    }
+
+    /// The process ids of the API server and of etcd, whether or not they still run.
+    pub(super) fn pids(&self) -> [u32; 2] {
+        [&self.api, &self.store].map(|process| process.child.id())
+    }
+
+    /// Kills the controllers, if they were started.
+    pub(super) fn stop_controllers(&mut self) {
+        self.controllers = None;
     }
 
     /// Starts the controllers anew where they have ended.
     pub(super) fn keep_controllers(&mut self) -> Result<()> {
         let ended = match &mut self.controllers {
-            Some(controllers) => controllers.try_wait()?.is_some(),
+            Some(controllers) => controllers.child.try_wait()?.is_some(),
             None => false,
         };
         if ended {
@@ -156,8 +185,10 @@ impl Server {
     }
 
     /// Takes the API server away, as its machine would.
-    pub(super) async fn kill(&mut self) -> Result<()> {
-        self.api.kill().await.context("cannot kill kube-apiserver")
+    pub(super) fn kill(&mut self) -> Result<()> {
+        let killed = self.api.child.kill().and_then(|()| self.api.child.wait());
+        self.api.ended = true;
+        killed.map(drop).context("cannot kill kube-apiserver")
     }
 
     /// Gives it back, on the same port and with all that is stored.
@@ -168,14 +199,45 @@ impl Server {
 
     /// Has the store forget everything before this version.
     pub(super) async fn compact(&self, version: &str) -> Result<()> {
-        let body = format!(r#"{{"revision": "{version}", "physical": true}}"#);
-        let answer = crate::plane::post(self.etcd, "/v3/kv/compaction", &body).await?;
-        ensure!(answer.contains("200 OK"), "etcd did not compact: {answer}");
+        let request = json!({"revision": version, "physical": true});
+        self.call_etcd("compaction", &request).await.map(drop)
+    }
+
+    /// Deletes from etcd all that was created after this version. No finalizer or controller is involved; the API
+    /// server sees ordinary deletions.
+    pub(super) async fn delete_created_after(&self, version: u64) -> Result<()> {
+        /// etcd's default limit for one transaction.
+        const MAX_OPERATIONS: usize = 128;
+        // In base64; a zero byte at both ends selects every key.
+        let request = json!({
+            "key": "AA==", "range_end": "AA==", "keys_only": true, "min_create_revision": version + 1,
+        });
+        let found = self.call_etcd("range", &request).await?;
+        let entries = found["kvs"].as_array().map_or(&[][..], Vec::as_slice);
+        for entries in entries.chunks(MAX_OPERATIONS) {
+            let delete = |entry: &Value| json!({"request_delete_range": {"key": entry["key"]}});
+            let operations: Vec<Value> = entries.iter().map(delete).collect();
+            self.call_etcd("txn", &json!({"success": operations}))
+                .await?;
+        }
         Ok(())
+    }
+
+    /// Calls a method of etcd's key-value service through its JSON gateway.
+    async fn call_etcd(&self, method: &str, request: &Value) -> Result<Value> {
+        let answer = post(self.etcd, &format!("/v3/kv/{method}"), &request.to_string()).await?;
+        let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+        ensure!(head.contains("200 OK"), "etcd refused {method}: {answer}");
+        // The JSON has no CRLF, so the lines of a chunked body alternate between size and data.
+        let body: String = match head.contains("chunked") {
+            true => body.split("\r\n").skip(1).step_by(2).collect(),
+            false => body.to_owned(),
+        };
+        serde_json::from_str(&body).with_context(|| format!("etcd's answer to {method}: {body}"))
     }
 }
 
-fn serve(programs: &Path, folder: &Path, etcd: SocketAddr, terms: &Terms) -> Result<Child> {
+fn serve(programs: &Path, folder: &Path, etcd: SocketAddr, terms: &Terms) -> Result<Process> {
     let (ip, port) = (terms.address.ip(), terms.address.port());
     let file = |flag: &str, name: &str| format!("--{flag}={}", folder.join(name).display());
     let mut api = Command::new(programs.join(API_SERVER));
@@ -210,8 +272,8 @@ fn log_of(terms: &Terms, program: &str) -> PathBuf {
     terms.logs.join(format!("{program}.log"))
 }
 
-fn spawn(mut command: Command, log: &Path) -> Result<Child> {
-    let program = command.as_std().get_program().to_owned();
+fn spawn(mut command: Command, log: &Path) -> Result<Process> {
+    let program = command.get_program().to_owned();
     let log = std::fs::File::options()
         .create(true)
         .append(true)
@@ -220,15 +282,19 @@ fn spawn(mut command: Command, log: &Path) -> Result<Child> {
         .stdin(std::process::Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
-        .kill_on_drop(true)
         .spawn()
+        .map(|child| Process {
+            child,
+            ended: false,
+        })
         .with_context(|| format!("cannot run {}", program.display()))
 }
 
-fn alive(process: &mut Child, name: &str, log: &Path) -> Result<()> {
-    let Some(status) = process.try_wait()? else {
+fn alive(process: &mut Process, name: &str, log: &Path) -> Result<()> {
+    let Some(status) = process.child.try_wait()? else {
         return Ok(());
     };
+    process.ended = true;
     let log = std::fs::read_to_string(log).unwrap_or_default();
     let from = log.len().saturating_sub(4000);
     let last = log.get(from..).unwrap_or(&log);

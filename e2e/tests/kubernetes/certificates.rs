@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use e2e::cli::Output;
 use e2e::conformance::{self, Authority};
+use e2e::handle::HANG_TIMEOUT;
 use e2e::plane::client::Clients;
 use e2e::tokens::AUDIENCE;
 use serde_json::{Value, json};
@@ -72,7 +73,7 @@ async fn only_tokens_for_the_mesh_of_pods_that_live_are_accepted() -> Result<()>
 #[tokio::test]
 async fn while_no_server_reviews_tokens_clients_are_told_to_come_again() -> Result<()> {
     let mut ground = Ground::with(&[pod("web", "10.1.0.1")]).await?;
-    ground.cluster.kill().await?;
+    ground.cluster.kill()?;
     let node = Clients::new(&ground.plane)?;
     let error = node
         .certify(&identity("default"))
@@ -119,7 +120,7 @@ async fn the_authority_meets_what_is_demanded_of_any() -> Result<()> {
         trust_domain: "cluster.local".parse()?,
         audience: AUDIENCE.to_owned(),
         proxy: ("istio-system".to_owned(), "ztunnel".to_owned()),
-        patience: Duration::from_secs(30),
+        patience: HANG_TIMEOUT,
         case: Vec::new(),
         output: Output::Table,
     };
@@ -130,17 +131,26 @@ async fn the_authority_meets_what_is_demanded_of_any() -> Result<()> {
         report.table(),
         ground.log()
     );
-    // Who is no proxy is refused all that a proxy is given.
-    let stranger = Authority {
+    // Who is no proxy is refused all that a proxy is given. The first case waits out its time, so that is short.
+    let stranger = |case: &str, patience| Authority {
         proxy: ("shop".to_owned(), "default".to_owned()),
-        patience: Duration::from_secs(2),
-        case: vec!["own-node".to_owned(), "no-token".to_owned()],
-        ..authority
+        patience,
+        case: vec![case.to_owned()],
+        ..authority.clone()
     };
     ground.cluster.put(&account("shop", "default")).await?;
-    let demands = conformance::check(&stranger).await?;
-    let missed: Vec<_> = demands.cases.iter().map(|case| &case.fault).collect();
-    assert!(matches!(missed[..], [Some(_), None]), "{}", demands.table());
+    let missed = conformance::check(&stranger("own-node", Duration::from_secs(2))).await?;
+    assert!(
+        matches!(&missed.cases[..], [case] if case.fault.is_some()),
+        "{}",
+        missed.table()
+    );
+    let met = conformance::check(&stranger("no-token", HANG_TIMEOUT)).await?;
+    assert!(
+        matches!(&met.cases[..], [case] if case.fault.is_none()),
+        "{}",
+        met.table()
+    );
     Ok(())
 }
 
@@ -153,7 +163,7 @@ pub(crate) fn config(namespace: &str) -> Value {
 
 /// Waits until a namespace holds these roots.
 async fn holds(ground: &Ground, namespace: &str, roots: &str) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let found = ground.cluster.get(&config(namespace)).await;
         if found

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use cluster::status::Written;
 use cluster::{Connection, Kind, ObjectKey, Partial, StatusWriter};
+use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
 use serde_json::{Value, json};
 
-use super::ground::{Ground, deny, policy};
-use super::waypoints::seen;
+use super::ground::{Ground, deny, policy, seen};
 
 #[tokio::test]
 async fn conditions_are_written_once_and_follow_the_object() -> Result<()> {
@@ -27,8 +27,13 @@ async fn conditions_are_written_once_and_follow_the_object() -> Result<()> {
         writers.any(|of| of["manager"] == "istiod-lite" && of["subresource"] == "status"),
         "{written}"
     );
-    // Our own word comes back to us and is nothing new.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // The control plane sees its own write before these later policies, and writes conditions in one loop: once the
+    // second has its condition, a repeated write would have happened.
+    for name in ["later-1", "later-2"] {
+        let later = policy(name, &deny(&["81"]));
+        ground.cluster.put(&later).await?;
+        condition(&ground.cluster, &later, 1).await?;
+    }
     assert_eq!(
         version(&ground.cluster.get(&object).await?),
         version(&written)
@@ -146,7 +151,7 @@ async fn a_policy_for_tls_follows_the_authorities_that_it_names() -> Result<()> 
 
 /// Waits until that is what we say of a generation of a policy, by the reasons.
 async fn accepted(cluster: &Cluster, policy: &Value, expected: (i64, [&str; 2])) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let now = cluster.get(policy).await?;
         let all = now["status"]["ancestors"].as_array().cloned();
@@ -195,7 +200,7 @@ async fn where_conditions_have_writers_of_their_own_none_is_anybody_elses() -> R
         let owned = own["fieldsV1"]["f:status"]["f:conditions"].as_object()?;
         Some(owned.keys().cloned().collect::<Vec<_>>())
     };
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let now = ground.cluster.get(&service).await?;
         let own = [r#"k:{"type":"istio.io/WaypointBound"}"#.to_owned()];
@@ -209,7 +214,7 @@ async fn where_conditions_have_writers_of_their_own_none_is_anybody_elses() -> R
 
 /// Waits until an object carries so many conditions.
 async fn eventually_said(cluster: &Cluster, object: &Value, count: usize) -> Result<Vec<Value>> {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let now = cluster.get(object).await?;
         let said = now["status"]["conditions"]
@@ -229,7 +234,7 @@ async fn eventually_said(cluster: &Cluster, object: &Value, count: usize) -> Res
 
 /// Waits for what is said of this generation of the object.
 pub(crate) async fn condition(cluster: &Cluster, object: &Value, generation: i64) -> Result<Value> {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let now = cluster.get(object).await?;
         let conditions = now["status"]["conditions"].as_array().cloned();

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use cluster::Kind;
+use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
 use serde_json::{Value, json};
 
-use super::ground::{Ground, Replica, namespace, populated, replica, workload};
-use super::waypoints::{class, gateway, of, says, seen};
+use super::ground::{Ground, Replica, namespace, populated, replica, seen, workload};
+use super::waypoints::{class, gateway, of, says};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const OF_WAYPOINT: &str = "gateway.networking.k8s.io/gateway-name=waypoint";
 
 #[tokio::test]
@@ -185,12 +185,15 @@ async fn gone(cluster: &Cluster, object: &Value) -> Result<()> {
 }
 
 async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Result<Option<T>>) -> Result<T> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         if let Some(found) = attempt().await? {
             return Ok(found);
         }
-        ensure!(Instant::now() < deadline, "{what}: not within {PATIENCE:?}");
+        ensure!(
+            Instant::now() < deadline,
+            "{what}: not within {HANG_TIMEOUT:?}"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

@@ -11,27 +11,25 @@ use cluster::{Connection, Kind};
 use e2e::binaries;
 use e2e::deploy;
 use e2e::environment::Environment;
+use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
 use e2e::plane::client::Clients;
 use e2e::plane::{ControlPlane, Source};
 use e2e::tokens::AUDIENCE;
+use futures_util::future::try_join_all;
 use http::Request;
 use serde_json::{Value, json};
 
 use super::ground::{Ground, account, deny, namespace, pod, policy, running, workload, ztunnel};
 use super::waypoints;
 
-const PATIENCE: Duration = Duration::from_secs(30);
-
 /// A cluster that has the Gateway API, as the base asks for, and the namespace of the base.
 async fn prepared(objects: &[Value]) -> Result<Cluster> {
-    let cluster = Cluster::start().await?;
-    for kind in Kind::ALL
+    let cluster = Cluster::pooled().await?;
+    let kinds = Kind::ALL
         .iter()
-        .filter(|kind| kind.group() == "gateway.networking.k8s.io")
-    {
-        cluster.define(*kind).await?;
-    }
+        .filter(|kind| kind.group() == "gateway.networking.k8s.io");
+    try_join_all(kinds.map(|kind| cluster.define(*kind))).await?;
     cluster.put(&objects[0]).await?;
     Ok(cluster)
 }
@@ -380,7 +378,7 @@ async fn says(ground: &Ground, object: &Value, hoped: impl Fn(&Value) -> bool) -
 }
 
 async fn eventually(ground: &Ground, object: &Value, hoped: impl Fn(&Value) -> bool) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let now = ground.cluster.get(object).await.context("not there");
         if now.as_ref().is_ok_and(&hoped) {

@@ -4,17 +4,25 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use cluster::Kind;
 use e2e::binaries;
 use e2e::environment::Environment;
+use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
 use e2e::plane::client::{Client, Clients, Held};
 use e2e::plane::{ControlPlane, Source};
 use e2e::tokens::AUDIENCE;
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Settings of every control plane here. It polls often, and its Lease never runs out unless a test shortens it.
+const SETTINGS: [(&str, &str); 5] = [
+    ("KUBERNETES_POLL_INTERVAL", "250ms"),
+    ("CA_ROOT_SETTLE_TIME", "500ms"),
+    ("LEASE_DURATION", "1h"),
+    ("LEASE_RENEW_DEADLINE", "30m"),
+    ("LEASE_RETRY_PERIOD", "500ms"),
+];
 
 pub(crate) struct Ground {
     // Ended in this order.
@@ -62,22 +70,13 @@ impl Ground {
         page: &str,
         hoped: impl Fn(&Value) -> bool,
     ) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let said = self.plane.page(page).await?;
-            if hoped(&said) {
-                return Ok(());
-            }
-            if Instant::now() > deadline {
-                bail!("{page} still says {said}; log: {}", self.log());
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let said = eventually(&self.plane, page, hoped).await;
+        said.with_context(|| format!("log: {}", self.log()))
     }
 
     /// Waits until the log says this; it is written a moment after what it is about.
     pub(crate) async fn logged(&self, text: &str) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         while !self.log().contains(text) {
             if Instant::now() > deadline {
                 bail!("not logged: {text}; log: {}", self.log());
@@ -92,9 +91,26 @@ impl Ground {
     }
 }
 
+/// Waits until a page of a control plane says what is hoped for.
+pub(crate) async fn eventually(
+    plane: &ControlPlane,
+    page: &str,
+    hoped: impl Fn(&Value) -> bool,
+) -> Result<()> {
+    let deadline = Instant::now() + HANG_TIMEOUT;
+    loop {
+        let said = plane.page(page).await?;
+        if hoped(&said) {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "{page} still says {said}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// A cluster with these objects and the kinds that they need, and the proxy of a node; nobody follows it yet.
 pub(crate) async fn populated(objects: &[Value]) -> Result<Cluster> {
-    let cluster = Cluster::start().await?;
+    let cluster = Cluster::pooled().await?;
     let node = [
         namespace("istio-system"),
         account("istio-system", "ztunnel"),
@@ -126,12 +142,12 @@ pub(crate) async fn replica(
     replica_with(cluster, user, folder, &[]).await
 }
 
-/// The same with variables besides those of this process.
+/// The same with variables that override [`SETTINGS`]. An empty one selects the default.
 pub(crate) async fn replica_with(
     cluster: &Cluster,
     user: Replica,
     folder: &str,
-    variables: &[(&str, &Path)],
+    variables: &[(&str, &str)],
 ) -> Result<ControlPlane> {
     let environment = Environment::of_process();
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
@@ -145,7 +161,55 @@ pub(crate) async fn replica_with(
         token: cluster.token(&ztunnel(), AUDIENCE).await?,
     };
     let root = cluster.folder().join(folder);
-    ControlPlane::start_with(&programs, &root, source, variables).await
+    ControlPlane::start_with(&programs, &root, source, &[&SETTINGS, variables].concat()).await
+}
+
+/// The Lease of the leader.
+pub(crate) fn lease() -> Value {
+    json!({
+        "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
+        "metadata": {"namespace": "istio-system", "name": "istiod-lite-leader"},
+    })
+}
+
+/// Waits until the Lease is held by whoever is hoped for.
+pub(crate) async fn holder(cluster: &Cluster, hoped: impl Fn(&str) -> bool) -> Result<String> {
+    let name = |lease: &Value| lease["spec"]["holderIdentity"].as_str().map(str::to_owned);
+    let held = seen(cluster, &lease(), |lease| {
+        name(lease).is_some_and(|name| hoped(&name))
+    })
+    .await?;
+    Ok(name(&held).unwrap_or_default())
+}
+
+/// Waits until the Lease has been renewed by an attempt that began after this call.
+pub(crate) async fn lease_renewed(cluster: &Cluster) -> Result<()> {
+    let version = |lease: &Value| lease["metadata"]["resourceVersion"].clone();
+    let mut last = cluster.get(&lease()).await?;
+    // The first one may have been under way already.
+    for _renewal in 0..2 {
+        last = seen(cluster, &lease(), |now| version(now) != version(&last)).await?;
+    }
+    Ok(())
+}
+
+/// Waits until an object is as hoped for.
+pub(crate) async fn seen(
+    cluster: &Cluster,
+    object: &Value,
+    hoped: impl Fn(&Value) -> bool,
+) -> Result<Value> {
+    let deadline = Instant::now() + HANG_TIMEOUT;
+    loop {
+        let now = cluster.get(object).await;
+        if let Ok(now) = &now
+            && hoped(now)
+        {
+            return Ok(now.clone());
+        }
+        ensure!(Instant::now() < deadline, "it is {now:?}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 /// The kind, if it has to be defined.

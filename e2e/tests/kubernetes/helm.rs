@@ -31,7 +31,7 @@ async fn replicas(cluster: &Cluster) -> Result<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_chart_is_installed_upgraded_and_removed_and_policies_outlive_it() -> Result<()> {
-    let cluster = Cluster::start().await?;
+    let cluster = Cluster::pooled().await?;
     let objects = deploy::objects()?;
     let (kept, others): (Vec<&Value>, Vec<&Value>) = objects.iter().partition(|object| {
         ["Namespace", "CustomResourceDefinition"]
@@ -94,7 +94,7 @@ async fn the_chart_is_installed_upgraded_and_removed_and_policies_outlive_it() -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kinds_that_somebody_else_has_defined_are_left_to_them() -> Result<()> {
-    let cluster = Cluster::start().await?;
+    let cluster = Cluster::pooled().await?;
     let objects = deploy::objects()?;
     cluster.put(&objects[0]).await?;
     let theirs = objects

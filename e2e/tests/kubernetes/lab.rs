@@ -2,18 +2,28 @@
 //! The lab with its objects in an API server: all that is applied there comes to pass on its nodes, by the real programs
 //! with the rights of their accounts; and what becomes of traffic while the server is lost.
 
-use std::time::Duration;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::handle::{Lab, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, Shared, eventually};
 use e2e::kubernetes::API_SERVER;
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 use e2e::waypoints::Waypoint;
 
-pub(crate) static SHARED: Shared = Shared::on_api_server("served", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: Shared = Shared::on_api_server("served", env!("CARGO_BIN_EXE_e2e"));
+/// Held for writing while the lab's API server is down.
+static API_SERVER_UP: RwLock<()> = RwLock::new(());
 
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The lab, whose API server stays up as long as the guard lives.
+pub(crate) fn lab() -> (&'static Lab, RwLockReadGuard<'static, ()>) {
+    let lab = SHARED.lab();
+    (
+        lab,
+        API_SERVER_UP.read().unwrap_or_else(PoisonError::into_inner),
+    )
+}
+
 const CLIENT: &str = "shop/client";
 const SERVER_ID: &str = "spiffe://cluster.local/ns/late/sa/server";
 
@@ -98,19 +108,17 @@ fn what_is_applied_at_the_api_comes_to_pass_on_the_nodes_and_outlives_the_server
         "{report:?}"
     );
     lab.label("namespace", "late", &["istio.io/dataplane-mode=ambient"])?;
-    eventually("the namespace has joined", PATIENCE, || {
+    eventually("the namespace has joined", HANG_TIMEOUT, || {
         meshed(lab, &target)
     })?;
 
     lab.apply(DENY)?;
-    eventually("the policy denies", PATIENCE, || refused(lab, &target))?;
-    lab.delete("authorizationpolicy", "late/nobody")?;
-    eventually("nothing denies any more", PATIENCE, || meshed(lab, &target))?;
+    denied_until_deleted(lab, &server, &target)?;
 
     // A Gateway, and no more, makes a waypoint that serves.
     let waypoint = WAYPOINT.deploy(lab)?;
     lab.apply(ROUTE)?;
-    eventually("the waypoint redirects", PATIENCE, || {
+    eventually("the waypoint redirects", HANG_TIMEOUT, || {
         let report = lab.traffic(CLIENT, &["get", "server.late:80", "/moved"])?;
         let redirected = report.outcome == Outcome::Failed("status 302".into());
         ensure!(redirected, "{report:?}");
@@ -119,11 +127,11 @@ fn what_is_applied_at_the_api_comes_to_pass_on_the_nodes_and_outlives_the_server
     let report = lab.traffic(CLIENT, &["get", "server.late:80", "/"])?;
     ensure!(report.is_done(), "{report:?}");
 
-    outage(lab, &target)?;
+    outage(lab, &server, &target)?;
 
     // One that is deleted is gone everywhere, and its Deployment has another.
     lab.delete("pod", &server)?;
-    eventually("the pod is gone, and has a successor", PATIENCE, || {
+    eventually("the pod is gone, and has a successor", HANG_TIMEOUT, || {
         let next = pod_of(lab, "server")?;
         ensure!(next != server, "it is still {server}");
         let state = lab.must(&["status", "--output", "json"])?;
@@ -133,14 +141,17 @@ fn what_is_applied_at_the_api_comes_to_pass_on_the_nodes_and_outlives_the_server
     })?;
     // With the Gateway all that was made for it goes.
     lab.delete("gateway", "late/wp")?;
-    eventually("the waypoint is gone", PATIENCE, || {
+    eventually("the waypoint is gone", HANG_TIMEOUT, || {
         ensure!(!has_pod(lab, &waypoint)?, "{waypoint} still runs");
         Ok(())
     })
 }
 
 /// The server is lost: traffic goes on, in what is open and what is new; when it is back, what was wanted meanwhile holds.
-fn outage(lab: &Lab, target: &str) -> Result<()> {
+fn outage(lab: &Lab, server: &str, target: &str) -> Result<()> {
+    let _alone = API_SERVER_UP
+        .write()
+        .unwrap_or_else(PoisonError::into_inner);
     let held = lab.hold(CLIENT, target.parse().context("an address")?)?;
     lab.hold_down(API_SERVER)?;
     let refused_by_server = lab.apply(DENY);
@@ -151,15 +162,19 @@ fn outage(lab: &Lab, target: &str) -> Result<()> {
     let held = held.release()?;
     ensure!(held.is_done(), "what was open before: {held:?}");
     lab.let_start(API_SERVER)?;
-    eventually("the server takes objects again", PATIENCE, || {
+    eventually("the server takes objects again", HANG_TIMEOUT, || {
         lab.apply(DENY)
     })?;
-    eventually("what was applied then holds", PATIENCE, || {
-        refused(lab, target)
-    })?;
+    denied_until_deleted(lab, server, target)
+}
+
+/// [`DENY`] has been applied: it denies every attempt, and none once it is deleted.
+fn denied_until_deleted(lab: &Lab, server: &str, target: &str) -> Result<()> {
+    lab.wait_for_policy(server, "late/nobody")?;
+    lab.require_denied(CLIENT, &["echo", target])?;
     lab.delete("authorizationpolicy", "late/nobody")?;
-    eventually("and no longer", PATIENCE, || meshed(lab, target))?;
-    Ok(())
+    lab.wait_for_no_policy(server, "late/nobody")?;
+    meshed(lab, target)
 }
 
 /// The client reaches the server by mutual TLS, and knows whom it speaks to.
@@ -168,12 +183,6 @@ fn meshed(lab: &Lab, target: &str) -> Result<()> {
     ensure!(report.is_done(), "{report:?}");
     let peer = peer(lab, &report)?;
     ensure!(peer == SERVER_ID, "the server is taken for {peer:?}");
-    Ok(())
-}
-
-fn refused(lab: &Lab, target: &str) -> Result<()> {
-    let report = lab.traffic(CLIENT, &["echo", target])?;
-    ensure!(!report.is_done(), "{report:?}");
     Ok(())
 }
 
@@ -189,7 +198,7 @@ fn peer(lab: &Lab, report: &Report) -> Result<String> {
 /// The pod that a Deployment of the namespace has, as `namespace/name`.
 fn pod_of(lab: &Lab, deployment: &str) -> Result<String> {
     let prefix = format!("{deployment}-");
-    eventually("a pod of the Deployment", PATIENCE, || {
+    eventually("a pod of the Deployment", HANG_TIMEOUT, || {
         let pods = lab.state().pods()?;
         let mut names = pods.into_iter().map(|record| record.pod);
         let found = names.find(|pod| pod.namespace == "late" && pod.name.starts_with(&prefix));

@@ -1,9 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! All control planes serve, one writes, and another takes over.
 
-use std::time::{Duration, Instant};
-
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use e2e::kubernetes::Cluster;
 use e2e::plane::ControlPlane;
 use e2e::plane::client::Clients;
@@ -12,8 +10,11 @@ use serde_json::{Value, json};
 
 use super::certificates::{config, identity};
 use super::conditions::condition;
-use super::ground::{Replica, deny, namespace, pod, policy, populated, replica};
-use super::waypoints::{gateway, of, seen};
+use super::ground::{
+    Replica, deny, eventually, holder, lease, lease_renewed, namespace, pod, policy, populated,
+    replica, replica_with, seen,
+};
+use super::waypoints::{gateway, of};
 
 /// Two control planes, of which the first leads.
 struct Pair {
@@ -49,31 +50,7 @@ impl Pair {
 
     /// Waits until the roots are in a namespace.
     async fn roots_in(&self, name: &str) -> Result<()> {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while self.cluster.get(&config(name)).await.is_err() {
-            ensure!(Instant::now() < deadline, "no roots in {name}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        Ok(())
-    }
-}
-
-/// Waits until the Lease is held by whoever is hoped for.
-pub(crate) async fn holder(cluster: &Cluster, hoped: impl Fn(&str) -> bool) -> Result<String> {
-    let lease = json!({
-        "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-        "metadata": {"namespace": "istio-system", "name": "istiod-lite-leader"},
-    });
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let found = cluster.get(&lease).await;
-        let now = found.as_ref().ok();
-        let now = now.and_then(|lease| lease["spec"]["holderIdentity"].as_str());
-        if let Some(holder) = now.filter(|holder| hoped(holder)) {
-            return Ok(holder.to_owned());
-        }
-        ensure!(Instant::now() < deadline, "it is held by {found:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        seen(&self.cluster, &config(name), |_| true).await.map(drop)
     }
 }
 
@@ -94,6 +71,9 @@ async fn one_writes_and_all_serve_and_another_takes_over_from_a_leader_that_is_k
     assert_eq!(pair.writes("replica-b")?, Vec::<String>::new());
 
     pair.first.signal(Signal::SIGKILL)?;
+    // Instead of waiting for an hour: a follower goes by the duration in the Lease.
+    let shorter = json!({"spec": {"leaseDurationSeconds": 1}});
+    pair.cluster.merge(&lease(), &shorter).await?;
     let audit = json!({"spec": {"action": "AUDIT"}});
     pair.cluster.merge(&object, &audit).await?;
     pair.cluster.put(&namespace("late")).await?;
@@ -115,25 +95,37 @@ async fn one_writes_and_all_serve_and_another_takes_over_from_a_leader_that_is_k
     assert_ne!(after, before);
     assert!(!pair.writes("replica-b")?.is_empty());
 
-    // One that ends in good order gives the Lease back.
+    // One that ends in good order gives the Lease back, which would otherwise be its own for an hour.
     pair.first = replica(&pair.cluster, Replica::A, "a").await?;
-    let began = Instant::now();
+    assert_eq!(
+        pair.cluster.get(&lease()).await?["spec"]["leaseDurationSeconds"],
+        3600
+    );
     pair.second.signal(Signal::SIGTERM)?;
     holder(&pair.cluster, |now| now != after && !now.is_empty()).await?;
-    let took = began.elapsed();
-    assert!(took < Duration::from_secs(12), "as after a death: {took:?}");
     Ok(())
 }
 
 #[tokio::test]
 async fn a_leader_that_slept_past_its_lease_writes_nothing_more() -> Result<()> {
     let object = policy("deny", &deny(&["80"]));
-    let pair = Pair::start(std::slice::from_ref(&object)).await?;
-    condition(&pair.cluster, &object, 1).await?;
-    pair.roots_in("shop").await?;
-    let before = holder(&pair.cluster, |_| true).await?;
+    let cluster = populated(std::slice::from_ref(&object)).await?;
+    let short = [("LEASE_DURATION", "3s"), ("LEASE_RENEW_DEADLINE", "2500ms")];
+    let first = replica_with(&cluster, Replica::A, "a", &short).await?;
+    condition(&cluster, &object, 1).await?;
+    for name in ["default", "istio-system", "kube-system", "shop"] {
+        seen(&cluster, &config(name), |_| true).await?;
+    }
+    let before = holder(&cluster, |_| true).await?;
 
-    pair.first.signal(Signal::SIGSTOP)?;
+    first.signal(Signal::SIGSTOP)?;
+    // Not earlier, or it would take over whenever the machine stalls the first.
+    let second = replica(&cluster, Replica::B, "b").await?;
+    let mut pair = Pair {
+        first,
+        second,
+        cluster,
+    };
     // It has to wake up to work that it has not done, and that waits in its sockets.
     let audit = json!({"spec": {"action": "AUDIT"}});
     pair.cluster.merge(&object, &audit).await?;
@@ -158,9 +150,14 @@ async fn a_leader_that_slept_past_its_lease_writes_nothing_more() -> Result<()> 
             .put(&namespace(&format!("later-{round}")))
             .await?;
         pair.roots_in(&format!("later-{round}")).await?;
-        // It hears of all that as well, and looks for what is due each second or two.
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        // It hears of all that as well.
+        let name = format!("later-{round}");
+        pair.cluster.put(&policy(&name, &ports)).await?;
+        let page = format!("/debug/config_dump?name=shop/{name}");
+        eventually(&pair.first, &page, |dump| dump.to_string().contains(&name)).await?;
     }
+    lease_renewed(&pair.cluster).await?;
+    pair.first.terminate().await?;
     assert_eq!(pair.writes("replica-a")?, written);
     Ok(())
 }

@@ -16,12 +16,14 @@ use cluster::{Connection, Kind, ObjectKey, StatusWriter};
 use e2e::binaries;
 use e2e::deploy;
 use e2e::environment::Environment;
+use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
 use e2e::network::in_namespace;
 use e2e::plane::{free_port, get};
 use futures_util::TryStreamExt as _;
 use http::Request;
 use http::header::CONTENT_TYPE;
+use netlink_packet_route::rule::RuleAttribute;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use prost::Message as _;
@@ -34,7 +36,6 @@ use tokio::sync::mpsc;
 
 use super::ground::{account, namespace, pod, populated, running};
 
-const PATIENCE: Duration = Duration::from_secs(30);
 /// How the node starts pods without the mesh, and with it.
 const PRIMARY: &str = "10-primary.conflist";
 const INSTALLED: &str = "02-istio-cni.conflist";
@@ -139,7 +140,7 @@ impl Node {
     async fn end_agent(&mut self) -> Result<()> {
         let pid = i32::try_from(self.agent.id())?;
         kill(Pid::from_raw(pid), Signal::SIGTERM)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             match self.agent.try_wait()? {
                 Some(status) if status.success() => return Ok(()),
@@ -155,7 +156,7 @@ impl Node {
     }
 
     async fn until(&self, what: &str, hoped: impl AsyncFn(&Self) -> bool) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         while !hoped(self).await {
             ensure!(
                 Instant::now() < deadline,
@@ -169,7 +170,7 @@ impl Node {
 
     /// Waits for the next thing that ztunnel is told.
     async fn hears(&mut self, expected: &str) -> Result<()> {
-        let told = tokio::time::timeout(PATIENCE, self.told.recv()).await;
+        let told = tokio::time::timeout(HANG_TIMEOUT, self.told.recv()).await;
         let told = told.ok().flatten();
         ensure!(
             told.as_deref() == Some(expected),
@@ -279,6 +280,27 @@ impl Sandbox {
         talk(&self.netns, async |handle| {
             let rules = handle.rule().get(IpVersion::V4).execute();
             Ok(rules.try_collect::<Vec<_>>().await?.len() > 3)
+        })
+    }
+
+    /// Deletes the routing rules that [`Self::has_rules`] looks for.
+    fn delete_rules(&self) -> Result<()> {
+        /// The priorities of the kernel's own.
+        const KERNEL: [u32; 3] = [0, 32766, 32767];
+        talk(&self.netns, async |handle| {
+            let rules: Vec<_> = handle
+                .rule()
+                .get(IpVersion::V4)
+                .execute()
+                .try_collect()
+                .await?;
+            for rule in rules {
+                let added = |attribute: &RuleAttribute| matches!(attribute, RuleAttribute::Priority(priority) if !KERNEL.contains(priority));
+                if rule.attributes.iter().any(added) {
+                    handle.rule().del(rule).execute().await?;
+                }
+            }
+            Ok(())
         })
     }
 
@@ -436,6 +458,23 @@ async fn a_pod_of_this_node_is_captured_and_annotated_until_its_label_goes() -> 
     let agent = Connection::kubeconfig(&node.cluster.folder().join("istio-cni.json")).await?;
     let agent = agent.client()?;
     let annotation = |key: &str| json!({"metadata": {"annotations": {(key): "enabled"}}});
+    let patch_request = |path: &str, patch: &Value| {
+        Request::patch(format!("/api/v1/{path}"))
+            .header(CONTENT_TYPE, "application/merge-patch+json")
+            .body(patch.to_string().into_bytes())
+            .expect("a request")
+    };
+    // The server compiles admission policies in the background and does not report when; a dry run changes nothing.
+    for path in ["nodes/node-a", "namespaces/shop/pods/web/status"] {
+        node.until("the admission policy is in force", async |_| {
+            let request = patch_request(&format!("{path}?dryRun=All"), &annotation("a"));
+            agent
+                .call(request)
+                .await
+                .is_err_and(|error| error.to_string().contains("an agent "))
+        })
+        .await?;
+    }
     for (path, patch, allowed) in [
         (
             "nodes/node-b",
@@ -471,10 +510,7 @@ async fn a_pod_of_this_node_is_captured_and_annotated_until_its_label_goes() -> 
             true,
         ),
     ] {
-        let request = Request::patch(format!("/api/v1/{path}"))
-            .header(CONTENT_TYPE, "application/merge-patch+json")
-            .body(patch.to_string().into_bytes())?;
-        let answer = agent.call(request).await;
+        let answer = agent.call(patch_request(path, &patch)).await;
         match allowed {
             true => drop(answer.with_context(|| format!("{path} {patch}"))?),
             false => {
@@ -506,13 +542,18 @@ async fn while_the_server_is_lost_pods_stay_captured_and_unknown_ones_do_not_sta
 
     let second = Sandbox::new("gone", node.uid(&gone).await?, Ipv4Addr::new(10, 1, 0, 2))?;
 
-    node.cluster.kill().await?;
+    node.cluster.kill()?;
     node.until("it notices", async |node| {
         node.log().contains("can't be followed")
     })
     .await?;
-    // Its rules are looked at each second, and the pod's place in the mesh with them.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // Its periodic check still takes the pod for captured: it restores the rules.
+    sandbox.delete_rules()?;
+    node.until("the rules are restored", async |node| {
+        node.log()
+            .contains("rules had drifted and have been repaired")
+    })
+    .await?;
     node.plugin("CHECK", &sandbox).await?;
     assert!(sandbox.has_rules()?);
     let unknown = Sandbox::new("late", "u-late".to_owned(), Ipv4Addr::new(10, 1, 0, 3))?;

@@ -5,21 +5,19 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use cluster::Kind;
 use e2e::clients::Client::Kubectl;
 use e2e::environment::Environment;
-use e2e::handle::{Finished, Lab, eventually};
+use e2e::handle::{Finished, HANG_TIMEOUT, Lab, eventually};
 use e2e::kubernetes::Cluster;
 use e2e::{binaries, deploy};
 use serde_json::{Value, json};
 
-use super::lab::SHARED;
+use super::lab::lab;
 use super::waypoints::gateway;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// A ztunnel, as it is asked on its node.
 const HERE: &str = "--ztunnel=127.0.0.1:15000";
 
@@ -119,7 +117,7 @@ spec: {gatewayClassName: nobodys, listeners: [{name: http, port: 80, protocol: H
 /// One story, since each part of it stands on the one before.
 #[test]
 fn waypoints_are_asked_for_told_of_and_deleted_by_the_operators_program() -> Result<()> {
-    let lab = SHARED.lab();
+    let (lab, _up) = lab();
     lab.apply(DESK)?;
     let operator = Operator::new(lab)?;
     let none = "no waypoint in namespace desk\n";
@@ -234,11 +232,16 @@ fn waypoints_are_asked_for_told_of_and_deleted_by_the_operators_program() -> Res
             .contains("namespace desk still names it: kubectl label namespace desk"),
         "{said:?}"
     );
-    eventually("with it all goes that was made for it", PATIENCE, || {
-        let left = operator.kubectl("get deployments,services,serviceaccounts -n desk -o name")?;
-        ensure!(!left.contains("/wp"), "{left}");
-        Ok(())
-    })?;
+    eventually(
+        "with it all goes that was made for it",
+        HANG_TIMEOUT,
+        || {
+            let left =
+                operator.kubectl("get deployments,services,serviceaccounts -n desk -o name")?;
+            ensure!(!left.contains("/wp"), "{left}");
+            Ok(())
+        },
+    )?;
     assert_eq!(operator.told("waypoint list -n desk", 0)?, none);
     Ok(())
 }
@@ -277,7 +280,7 @@ spec: {action: DENY, rules: [{to: [{operation: {ports: ["9001"]}}]}]}
 
 #[test]
 fn what_ztunnels_believe_is_listed_checked_and_explained() -> Result<()> {
-    let lab = SHARED.lab();
+    let (lab, _up) = lab();
     let operator = Operator::new(lab)?;
     lab.traffic("shop/client", &["get", "web.shop:80", "/"])?;
     let ask = |words: &str| format!("{words} {HERE}");
@@ -318,7 +321,7 @@ fn what_ztunnels_believe_is_listed_checked_and_explained() -> Result<()> {
         "{certificates:?}"
     );
     lab.apply(NOBODY)?;
-    eventually("the policy is known", PATIENCE, || {
+    eventually("the policy is known", HANG_TIMEOUT, || {
         let policies = operator.told(&ask("ps policies"), 0)?;
         let row = ["strict", "nobody", "Deny", "Namespace"];
         ensure!(
@@ -340,7 +343,7 @@ fn what_ztunnels_believe_is_listed_checked_and_explained() -> Result<()> {
     );
     assert_eq!(operator.json(&ask(words), 1)?["allowed"], false);
     lab.delete("authorizationpolicy", "strict/nobody")?;
-    eventually("nothing denies any more", PATIENCE, || {
+    eventually("nothing denies any more", HANG_TIMEOUT, || {
         operator.told(&ask(words), 0).map(drop)
     })?;
 
@@ -367,7 +370,7 @@ fn what_ztunnels_believe_is_listed_checked_and_explained() -> Result<()> {
 
 #[test]
 fn where_no_kubelet_lets_in_every_ztunnel_is_named_with_the_reason() -> Result<()> {
-    let lab = SHARED.lab();
+    let (lab, _up) = lab();
     let operator = Operator::new(lab)?;
     let said = operator.ask("ps workloads")?;
     ensure!(said.code == Some(2), "{said:?}");
@@ -406,7 +409,7 @@ fn where_no_kubelet_lets_in_every_ztunnel_is_named_with_the_reason() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_an_installation_lacks_is_told_by_its_parts() -> Result<()> {
-    let cluster = Cluster::start().await?;
+    let cluster = Cluster::pooled().await?;
     let (ambient, kubectl) = tokio::task::block_in_place(|| (ambient(), Kubectl.path()));
     let (ambient, kubectl) = (ambient?, kubectl?);
     let kubeconfig = cluster.kubeconfig();

@@ -4,11 +4,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use e2e::handle::HANG_TIMEOUT;
 
 use super::clock;
 use super::conditions::condition;
-use super::ground::{Ground, Replica, deny, pod, policy, populated, replica_with, workload};
-use super::leader::holder;
+use super::ground::{
+    Ground, Replica, deny, holder, lease_renewed, pod, policy, populated, replica_with, workload,
+};
 
 #[tokio::test]
 async fn a_lost_server_takes_nothing_back() -> Result<()> {
@@ -17,7 +19,7 @@ async fn a_lost_server_takes_nothing_back() -> Result<()> {
     ground.served("shop/deny", true).await?;
     let (mut client, held) = ground.addresses().await?;
     assert!(held.contains_key(&workload("web")), "{held:?}");
-    ground.cluster.kill().await?;
+    ground.cluster.kill()?;
     let lost = |said: &serde_json::Value| {
         said["source"]
             .to_string()
@@ -61,7 +63,7 @@ async fn what_happened_in_a_time_that_is_forgotten_is_found_out() -> Result<()> 
     ground.cluster.put(&pod("new", "10.1.0.3")).await?;
     ground.cluster.forget_the_past().await?;
     // The server itself remembers more than its store, until it starts again.
-    ground.cluster.kill().await?;
+    ground.cluster.kill()?;
     ground.cluster.restart().await?;
     ground.cluster.gate.open();
 
@@ -82,7 +84,10 @@ async fn a_clock_that_jumps_takes_nothing_back_and_the_leader_stays() -> Result<
     let object = policy("deny", &deny(&["80"]));
     let cluster = populated(&[pod("web", "10.1.0.1"), object.clone()]).await?;
     let (library, file) = (clock::build()?, cluster.folder().join("clock"));
-    let variables = [("LD_PRELOAD", &*library), ("CLOCK_OFFSET", &*file)];
+    let variables = [
+        ("LD_PRELOAD", &*library.to_string_lossy()),
+        ("CLOCK_OFFSET", &*file.to_string_lossy()),
+    ];
     let plane = replica_with(&cluster, Replica::A, "", &variables).await?;
     let ground = Ground { plane, cluster };
     let cluster = &ground.cluster;
@@ -109,14 +114,13 @@ async fn a_clock_that_jumps_takes_nothing_back_and_the_leader_stays() -> Result<
             .merge(&object, &serde_json::json!({"spec": {"rules": ports}}))
             .await?;
         condition(cluster, &object, round + 1).await?;
-        // It renews the Lease every two seconds.
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        lease_renewed(cluster).await?;
         assert_eq!(holder(cluster, |_| true).await?, leader);
     }
 
     // Certificates of another day go with it: whoever comes now is answered.
     clock::set(&file, 0)?;
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     let held = loop {
         match ground.addresses().await {
             Ok((_, held)) => break held,

@@ -2,17 +2,16 @@
 //! The authority is kept in the cluster, so that replicas and restarts share it.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::authority::Ca;
-use e2e::plane::ControlPlane;
 use e2e::plane::client::Clients;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::certificates::identity;
-use super::ground::{Ground, Replica, pod, populated, replica};
+use super::ground::{Ground, Replica, eventually, pod, populated, replica};
 
 fn secret(name: &str) -> Value {
     json!({
@@ -128,19 +127,6 @@ async fn a_plugged_in_authority_is_followed_and_a_bad_one_is_named_and_changes_n
     Ok(())
 }
 
-/// Waits until a replica's view of the authority is as hoped for.
-async fn eventually(plane: &ControlPlane, hoped: impl Fn(&Value) -> bool) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let said = plane.page("/debug/ca").await?;
-        if hoped(&said) {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "it still says {said}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
 #[tokio::test]
 async fn a_change_of_roots_waits_for_those_whom_another_replica_has_certified() -> Result<()> {
     let (old, new) = (Ca::new("old")?, Ca::new("new")?);
@@ -159,24 +145,24 @@ async fn a_change_of_roots_waits_for_those_whom_another_replica_has_certified() 
             .filter_map(|(_, count)| count.as_u64())
             .sum::<u64>()
     };
-    eventually(&second, |said| elsewhere(said) == 1).await?;
+    eventually(&second, "/debug/ca", |said| elsewhere(said) == 1).await?;
 
     // New roots are handed out at once; nobody signs under one that the first's client has not got.
     let both = [&*old.root, &*new.root];
     cluster.put(&cacerts(&old, &both, &[])).await?;
     let roots = |said: &Value| said["roots"].as_array().map_or(0, Vec::len);
     for plane in [&first, &second] {
-        eventually(plane, |said| roots(said) == 2).await?;
+        eventually(plane, "/debug/ca", |said| roots(said) == 2).await?;
     }
     cluster.put(&cacerts(&new, &both, &[])).await?;
     let waits = |said: &Value, what: &str| {
         let said = said["waits"].to_string();
         said.contains(what) && said.contains("1 certified by replica istiod-lite.")
     };
-    eventually(&second, |said| waits(said, "signing under")).await?;
+    eventually(&second, "/debug/ca", |said| waits(said, "signing under")).await?;
     clients.certify(&identity("default")).await?;
     for plane in [&first, &second] {
-        eventually(plane, |said| {
+        eventually(plane, "/debug/ca", |said| {
             let signer = said["signer"]["subject"].to_string();
             said["waits"] == json!([]) && signer.contains("new")
         })
@@ -186,7 +172,7 @@ async fn a_change_of_roots_waits_for_those_whom_another_replica_has_certified() 
     // That certificate leads to the old root, also once the replica that has signed it is gone.
     first.signal(Signal::SIGKILL)?;
     cluster.put(&cacerts(&new, &[&new.root], &[])).await?;
-    eventually(&second, |said| waits(said, "dropping")).await?;
+    eventually(&second, "/debug/ca", |said| waits(said, "dropping")).await?;
     assert_eq!(roots(&second.page("/debug/ca").await?), 2);
     // Somebody who knows better says so.
     let told = json!({
@@ -201,5 +187,5 @@ async fn a_change_of_roots_waits_for_those_whom_another_replica_has_certified() 
         .collect();
     assert_eq!(gone.len(), 1, "the second has certified nobody");
     cluster.merge(&told, &json!({ "data": gone })).await?;
-    eventually(&second, |said| roots(said) == 1).await
+    eventually(&second, "/debug/ca", |said| roots(said) == 1).await
 }

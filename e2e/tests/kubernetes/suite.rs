@@ -11,7 +11,7 @@ use e2e::kubernetes::Cluster;
 use e2e::manifests::documents;
 use serde_json::json;
 
-use super::lab::SHARED;
+use super::lab::lab;
 
 const SUITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/kind/suite");
 const IN_POD: &str = r#"#!/bin/sh
@@ -21,7 +21,7 @@ const MANIFESTS: &str = include_str!("../../kind/manifests.yaml");
 
 #[test]
 fn the_suite_for_any_cluster_holds_on_the_lab() -> Result<()> {
-    let lab = SHARED.lab();
+    let (lab, _up) = lab();
     let e2e = format!("{} exec --lab {}", env!("CARGO_BIN_EXE_e2e"), lab.name());
     let kubernetes = lab.state().kubernetes();
     let kubectl = format!(
@@ -37,7 +37,7 @@ fn the_suite_for_any_cluster_holds_on_the_lab() -> Result<()> {
     let output = Command::new(SUITE)
         .env("KUBECTL", kubectl)
         .env("IN_POD", format!("{} {e2e}", way.display()))
-        .env("PATIENCE", "60")
+        .env("ON_NODE", &e2e)
         .stdin(Stdio::null())
         .output()
         .context(SUITE)?;
@@ -54,7 +54,7 @@ fn the_suite_for_any_cluster_holds_on_the_lab() -> Result<()> {
 
 #[tokio::test]
 async fn its_pods_are_admitted_to_the_letter() -> Result<()> {
-    let cluster = Cluster::start().await?;
+    let cluster = Cluster::pooled().await?;
     let objects = documents(MANIFESTS)?;
     for object in objects.iter().filter(|one| one["kind"] == "Namespace") {
         cluster.put(object).await?;

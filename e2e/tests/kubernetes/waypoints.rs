@@ -3,15 +3,13 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use e2e::environment::Environment;
-use e2e::kubernetes::Cluster;
 use e2e::{binaries, deploy};
 use serde_json::{Value, json};
 
-use super::ground::{Ground, namespace};
+use super::ground::{Ground, namespace, seen};
 
 pub(crate) fn gateway(name: &str) -> Value {
     json!({
@@ -42,25 +40,6 @@ pub(crate) fn of(gateway: &str, kind: &str) -> Value {
     json!({
         "apiVersion": version, "kind": kind, "metadata": {"namespace": "shop", "name": gateway},
     })
-}
-
-/// Waits until an object is as hoped for.
-pub(crate) async fn seen(
-    cluster: &Cluster,
-    object: &Value,
-    hoped: impl Fn(&Value) -> bool,
-) -> Result<Value> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let now = cluster.get(object).await;
-        if let Ok(now) = &now
-            && hoped(now)
-        {
-            return Ok(now.clone());
-        }
-        ensure!(Instant::now() < deadline, "it is {now:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 pub(crate) fn says(object: &Value, kind: &str, status: &str, reason: &str) -> bool {
