@@ -81,13 +81,8 @@ pub async fn run(flood: &Flood) -> Result<Flooded> {
     let mut heard = Heard::default();
     let mut sent = 0;
     let over = {
-        let writing = write(flood, &mut writer, &mut sent);
-        let hearing = async {
-            match flood.deaf {
-                true => std::future::pending().await,
-                false => heard.hear_out(&mut reader).await,
-            }
-        };
+        // Never dropped in the middle of a frame, or all that follows would be misread.
+        let mut hearing = std::pin::pin!(heard.hear_out(&mut reader));
         let deadline = async {
             match flood.until_input_ends {
                 true => input_ended().await,
@@ -95,15 +90,16 @@ pub async fn run(flood: &Flood) -> Result<Flooded> {
             }
         };
         tokio::select! {
-            () = writing => Some(started.elapsed()),
-            () = hearing => Some(started.elapsed()),
+            biased;
             () = deadline => None,
+            () = &mut hearing, if !flood.deaf => Some(started.elapsed()),
+            () = write(flood, &mut writer, &mut sent) => {
+                let ended = started.elapsed();
+                let _said_all = tokio::time::timeout(LAST_WORDS, hearing).await;
+                Some(ended)
+            }
         }
     };
-    if over.is_some() {
-        let last = heard.hear_out(&mut reader);
-        let _said_all = tokio::time::timeout(LAST_WORDS, last).await;
-    }
     Ok(Flooded {
         sent,
         heard,
@@ -124,6 +120,8 @@ async fn write(flood: &Flood, writer: &mut (impl AsyncWrite + Unpin), sent: &mut
         if flood.until_input_ends && (before..*sent).contains(&(BATCH as u64)) {
             println!("flooding");
         }
+        // Answers are read between batches.
+        tokio::task::yield_now().await;
         batch.clear();
         while batch.len() < BATCH {
             match frames.next() {

@@ -17,7 +17,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme, SupportedProtocolVersion};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -94,7 +94,13 @@ async fn shake_hands(
     caller: &Caller,
     config: Arc<ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let stream = TcpStream::connect(caller.target).await?;
+    let socket = match caller.target {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // Room for all answers to a flood: what still waits at the other end is lost when that resets the connection.
+    socket.set_recv_buffer_size(4 << 20)?;
+    let stream = socket.connect(caller.target).await?;
     TlsConnector::from(config)
         .connect(tls::server_name(), stream)
         .await

@@ -250,38 +250,61 @@ async fn echo(target: SocketAddr, volume: &Volume) -> Report {
         let stream = progress.connect(target).await?;
         let (mut reading, mut writing) = stream.into_split();
         let mut payload = volume.payload();
-        let bytes = volume.bytes;
+        let expected = payload.clone();
+        let Report { sent, received, .. } = &mut progress.report;
         let send = async {
-            let mut receipt = Receipt::default();
             let mut buffer = vec![0; 128 << 10];
-            while receipt.bytes() < bytes {
-                let piece = usize::try_from(bytes - receipt.bytes())
+            while *sent < volume.bytes {
+                let piece = usize::try_from(volume.bytes - *sent)
                     .unwrap_or(usize::MAX)
                     .min(buffer.len());
                 payload.fill(&mut buffer[..piece]);
                 within(writing.write_all(&buffer[..piece])).await?;
-                receipt.add(&buffer[..piece]);
+                *sent += piece as u64;
             }
-            writing.shutdown().await?;
-            Ok::<_, Outcome>(receipt)
+            Ok::<_, Outcome>(writing.shutdown().await?)
         };
-        let receive = receive_all(&mut reading, 256 << 10);
-        let (sent, received) = tokio::join!(send, receive);
-        progress.report.received = received.as_ref().map(Receipt::bytes).unwrap_or_default();
-        progress.report.sent = sent.as_ref().map(Receipt::bytes).unwrap_or_default();
-        agree(&sent?, &received?)
+        let (sending, wrong) = tokio::join!(send, compare_all(&mut reading, expected, received));
+        sending?;
+        match wrong? {
+            _ if *received < *sent => Err(Outcome::Closed),
+            None if *received == *sent => Ok(()),
+            wrong => Err(Outcome::Corrupted(format!(
+                "sent {sent} bytes, got back {received}, wrong from byte {}",
+                wrong.unwrap_or(*sent)
+            ))),
+        }
     }
     .await;
     progress.end(outcome)
 }
 
-/// Reads until the server closes its half, `piece` bytes at most at a time.
-async fn receive_all(
+/// Reads and counts until the server closes its half; returns the offset of the first byte that was not the expected one.
+async fn compare_all(
     reading: &mut (impl AsyncRead + Unpin),
-    piece: usize,
-) -> Result<Receipt, Outcome> {
+    mut expected: Payload,
+    received: &mut u64,
+) -> Result<Option<u64>, Outcome> {
+    let (mut had, mut wanted) = (vec![0; 256 << 10], vec![0; 256 << 10]);
+    let mut wrong = None;
+    loop {
+        let count = within(reading.read(&mut had)).await?;
+        if count == 0 {
+            return Ok(wrong);
+        }
+        expected.fill(&mut wanted[..count]);
+        if wrong.is_none() && had[..count] != wanted[..count] {
+            let offset = (0..count).find(|at| had[*at] != wanted[*at]);
+            wrong = offset.map(|offset| *received + offset as u64);
+        }
+        *received += count as u64;
+    }
+}
+
+/// Reads until the server closes its half.
+async fn receive_all(reading: &mut (impl AsyncRead + Unpin)) -> Result<Receipt, Outcome> {
     let mut receipt = Receipt::default();
-    let mut buffer = vec![0; piece];
+    let mut buffer = vec![0; 64 << 10];
     loop {
         let count = within(reading.read(&mut buffer)).await?;
         if count == 0 {
@@ -430,7 +453,7 @@ async fn drip(target: SocketAddr, writes: u64) -> Report {
             writing.shutdown().await?;
             Ok::<_, Outcome>(receipt)
         };
-        let receive = receive_all(&mut reading, 64 << 10);
+        let receive = receive_all(&mut reading);
         let (sent, received) = tokio::join!(send, receive);
         progress.report.sent = sent.as_ref().map(Receipt::bytes).unwrap_or_default();
         progress.report.received = received.as_ref().map(Receipt::bytes).unwrap_or_default();

@@ -7,7 +7,8 @@ use xxhash_rust::xxh64::Xxh64;
 #[derive(Debug, Clone)]
 pub enum Payload {
     /// Looks random, so that nothing on the way can guess it.
-    Random(u64),
+    /// Numbered blocks cut from a pool of random bytes: copying is fast without optimization too.
+    Random { pool: Vec<u8>, at: u64 },
     /// A text over and over, so that it is found on a wire that carries it in the clear.
     Marker { text: Vec<u8>, at: usize },
     /// The text again, each time with its number behind it, so that a piece in the wrong place is told from the right one.
@@ -16,7 +17,16 @@ pub enum Payload {
 
 impl Payload {
     pub fn random(seed: u64) -> Self {
-        Self::Random(seed | 1)
+        let mut state = seed | 1;
+        let mut pool = Vec::with_capacity(2 * RANDOM_BLOCK);
+        while pool.len() < 2 * RANDOM_BLOCK {
+            // xorshift64
+            state ^= state << 13;
+            state ^= state >> 7;
+            state ^= state << 17;
+            pool.extend_from_slice(&state.to_le_bytes());
+        }
+        Self::Random { pool, at: 0 }
     }
 
     pub fn marker(text: &str) -> Self {
@@ -36,15 +46,7 @@ impl Payload {
     /// Fills a buffer with the next bytes.
     pub fn fill(&mut self, buffer: &mut [u8]) {
         match self {
-            Self::Random(state) => {
-                for chunk in buffer.chunks_mut(8) {
-                    // xorshift64: quick, and no two blocks alike.
-                    *state ^= *state << 13;
-                    *state ^= *state >> 7;
-                    *state ^= *state << 17;
-                    chunk.copy_from_slice(&state.to_le_bytes()[..chunk.len()]);
-                }
-            }
+            Self::Random { pool, at } => fill_random(pool, at, buffer),
             Self::Marker { text, at } => {
                 for byte in buffer {
                     *byte = text.get(*at).copied().unwrap_or(b'.');
@@ -53,6 +55,26 @@ impl Payload {
             }
             Self::Numbered { text, at } => fill_numbered(text, at, buffer),
         }
+    }
+}
+
+const RANDOM_BLOCK: usize = 4096;
+
+/// Each block starts elsewhere in the pool and carries its number, so no two are alike.
+fn fill_random(pool: &[u8], at: &mut u64, buffer: &mut [u8]) {
+    const LENGTH: u64 = RANDOM_BLOCK as u64;
+    let mut block = [0; RANDOM_BLOCK];
+    let mut rest = buffer;
+    while !rest.is_empty() {
+        let (number, within) = (*at / LENGTH, (*at % LENGTH) as usize);
+        let start = (number.wrapping_mul(2_654_435_761) % LENGTH) as usize;
+        block.copy_from_slice(&pool[start..start + RANDOM_BLOCK]);
+        block[RANDOM_BLOCK - 8..].copy_from_slice(&number.to_le_bytes());
+        let piece = rest.len().min(RANDOM_BLOCK - within);
+        let (now, later) = rest.split_at_mut(piece);
+        now.copy_from_slice(&block[within..within + piece]);
+        *at += piece as u64;
+        rest = later;
     }
 }
 
@@ -132,6 +154,17 @@ mod tests {
             pieces.extend(piece);
         }
         assert_eq!(pieces, whole);
+    }
+
+    #[test]
+    fn random_blocks_all_differ_and_are_the_same_however_they_are_cut() {
+        let mut whole = vec![0; 100 * RANDOM_BLOCK];
+        Payload::random(7).fill(&mut whole);
+        let blocks: std::collections::BTreeSet<_> = whole.chunks(RANDOM_BLOCK).collect();
+        assert_eq!(blocks.len(), 100);
+        let (mut cut, mut pieces) = (Payload::random(7), vec![0; whole.len()]);
+        pieces.chunks_mut(4093).for_each(|piece| cut.fill(piece));
+        assert!(pieces == whole);
     }
 
     #[test]
