@@ -3,9 +3,11 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Mutex, PoisonError};
 
-use e2e::handle::{Lab, Shared};
+use anyhow::ensure;
+use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, Shared, eventually};
 use e2e::sniff::{Flow, Traffic};
 use e2e::topology::Node;
 
@@ -27,8 +29,10 @@ fn marker() -> String {
     format!("marker-{:032x}", rand::random::<u128>())
 }
 
-/// Watches both nodes while something happens.
+/// Watches both nodes while something happens. One test at a time: the traffic of another would fill the buffers.
 fn watch(marker: &str, during: impl FnOnce() -> anyhow::Result<()>) -> [Traffic; 2] {
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let on_both = || lab().sniff(Node::B, Some(marker), during);
     let (((), on_b), on_a) = lab().sniff(Node::A, Some(marker), on_both).unwrap();
     [on_a, on_b]
@@ -59,7 +63,7 @@ fn captured_pods_never_speak_plaintext_to_each_other() {
                             &marker,
                         ],
                     )?;
-                    anyhow::ensure!(
+                    ensure!(
                         report.is_done(),
                         "{source} → {destination}: {}",
                         report.outcome
@@ -71,7 +75,7 @@ fn captured_pods_never_speak_plaintext_to_each_other() {
                     source,
                     &["echo", service, "--bytes", "20000", "--marker", &marker],
                 )?;
-                anyhow::ensure!(report.is_done(), "{source} → {service}: {}", report.outcome);
+                ensure!(report.is_done(), "{source} → {service}: {}", report.outcome);
             }
         }
         Ok(())
@@ -113,7 +117,7 @@ fn the_same_text_is_seen_where_one_end_is_outside_the_mesh() {
                 source,
                 &["echo", &target, "--bytes", "20000", "--marker", &marker],
             )?;
-            anyhow::ensure!(report.is_done(), "{}", report.outcome);
+            ensure!(report.is_done(), "{}", report.outcome);
             Ok(())
         });
         for wire in &wires {
@@ -131,7 +135,7 @@ fn both_directions_of_one_connection_pass_the_wire_as_many_bytes_as_were_sent() 
     let target = lab().v4("shop/vault", 9000).unwrap().to_string();
     let wires = watch("-", || {
         let report = lab().traffic("shop/client", &["echo", &target, "--bytes", "500000"])?;
-        anyhow::ensure!(report.is_done(), "{}", report.outcome);
+        ensure!(report.is_done(), "{}", report.outcome);
         Ok(())
     });
     let (client, server) = (addresses("shop/client")[0], addresses("shop/vault")[0]);
@@ -153,10 +157,18 @@ fn both_directions_of_one_connection_pass_the_wire_as_many_bytes_as_were_sent() 
 #[test]
 fn health_checks_reach_a_captured_pod_in_the_clear_from_the_address_they_are_known_by() {
     let [ledger, _] = addresses("strict/ledger");
+    // Asked through the mesh, so that the question is no plaintext itself.
+    let target = SocketAddr::new(ledger, 8080).to_string();
+    let probes = || -> anyhow::Result<u32> {
+        let report = lab().traffic("shop/client", &["get", &target, "/asked/healthz"])?;
+        Ok(report.answer.unwrap_or_default().parse()?)
+    };
     let wires = watch("-", || {
-        // Several rounds of the kubelet's checks.
-        std::thread::park_timeout(std::time::Duration::from_millis(2500));
-        Ok(())
+        let before = probes()?;
+        eventually("two more health checks", HANG_TIMEOUT, || {
+            ensure!(probes()? >= before + 2, "not yet");
+            Ok(())
+        })
     });
     let checks: Vec<&Flow> = wires[1]
         .flows
@@ -180,9 +192,8 @@ fn health_checks_reach_a_captured_pod_in_the_clear_from_the_address_they_are_kno
         );
     }
     // Plaintext is refused in this namespace, and yet the pod counts as ready.
-    let record = lab().pod("strict/ledger").unwrap();
-    assert!(
-        record.containers.iter().all(|container| container.ready),
-        "{record:?}"
-    );
+    lab()
+        .wait_for_policy("strict/ledger", STRICT_POLICY)
+        .unwrap();
+    lab().wait_ready("strict/ledger").unwrap();
 }

@@ -4,10 +4,9 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::handle::{Lab, Shared, eventually};
+use e2e::handle::{Lab, Shared, every_attempt};
 use e2e::peers::Answer;
 use e2e::topology::Node;
 
@@ -134,10 +133,14 @@ spec:
 ";
     lab().apply(manifest).unwrap();
     lab().wait_ready("shop/brief").unwrap();
+    lab().wait_for_mesh_member("shop/brief").unwrap();
     let identity = "spiffe://cluster.local/ns/shop/sa/brief";
     assert_eq!(certificate(Node::A, identity).error, None);
     lab().delete("pod", "shop/brief").unwrap();
-    eventually("the identity is refused", Duration::from_secs(10), || {
+    lab().wait_gone("shop/brief").unwrap();
+    // The control plane has pushed the removal, so it knows of it.
+    lab().wait_for_no_workload(Node::A, "shop/brief").unwrap();
+    every_attempt(|| {
         ensure!(
             certificate(Node::A, identity).error.is_some(),
             "still granted"

@@ -5,18 +5,11 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
-use std::time::Duration;
-
-use anyhow::ensure;
-use e2e::access_log::Entry;
-use e2e::handle::{Lab, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, Shared};
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
 
 static SHARED: Shared = Shared::new("policy", env!("CARGO_BIN_EXE_e2e"));
-
-/// A change takes its way through control plane and proxy well within this.
-const SETTLES: Duration = Duration::from_secs(15);
 
 fn lab() -> &'static Lab {
     SHARED.lab()
@@ -48,10 +41,13 @@ spec:
     );
     lab().apply(&manifest).unwrap();
     lab().wait_ready(&format!("policy/{name}")).unwrap();
+    lab()
+        .wait_for_mesh_member(&format!("policy/{name}"))
+        .unwrap();
     may("shop/client", name, 9000);
 }
 
-/// An AuthorizationPolicy for the server, with its one rule.
+/// An AuthorizationPolicy for the server, with its one rule. Returns once the server's ztunnel has it.
 fn policy(name: &str, action: &str, rule: &str) {
     let manifest = format!(
         "apiVersion: security.istio.io/v1
@@ -64,50 +60,39 @@ spec:
 "
     );
     lab().apply(&manifest).unwrap();
+    let key = format!("policy/{name}");
+    lab().wait_for_policy(&key, &key).unwrap();
 }
 
-fn outcome(place: &str, server: &str, port: u16) -> anyhow::Result<Outcome> {
-    let target = lab().v4(&format!("policy/{server}"), port)?.to_string();
-    let arguments = if port == 9001 {
-        vec!["greet", &target]
-    } else {
-        vec!["echo", &target]
-    };
-    Ok(lab().traffic(place, &arguments)?.outcome)
+/// The client's arguments for a port of a server.
+fn conversation(server: &str, port: u16) -> [String; 2] {
+    let target = lab().v4(&format!("policy/{server}"), port).unwrap();
+    let manner = if port == 9001 { "greet" } else { "echo" };
+    [manner.to_owned(), target.to_string()]
 }
 
-/// It works, at the latest once all have heard of the latest change.
+/// The first attempt works.
 fn may(place: &str, server: &str, port: u16) {
-    eventually(&format!("{place} may use {server}:{port}"), SETTLES, || {
-        let outcome = outcome(place, server, port)?;
-        ensure!(outcome == Outcome::Done, "{outcome}");
-        Ok(())
-    })
-    .unwrap();
+    let [manner, target] = conversation(server, port);
+    let report = lab().traffic(place, &[&manner, &target]).unwrap();
+    assert!(report.is_done(), "{place} to {server}:{port}: {report:?}");
 }
 
-/// It does not work, at the latest once all have heard of the latest change; and the proxy says that a policy is why.
-fn may_not(place: &str, server: &str, port: u16, policy: &str) -> Entry {
-    eventually(
-        &format!("{place} may not use {server}:{port}"),
-        SETTLES,
-        || {
-            let outcome = outcome(place, server, port)?;
-            ensure!(
-                matches!(outcome, Outcome::Reset | Outcome::Closed | Outcome::Refused),
-                "{outcome}"
-            );
-            Ok(())
-        },
-    )
-    .unwrap();
+/// Every attempt is denied, and the proxy names the policy as the reason.
+fn may_not(place: &str, server: &str, port: u16, policy: &str) {
+    let [manner, target] = conversation(server, port);
+    lab().require_denied(place, &[&manner, &target]).unwrap();
+    let client = lab().v4(place, 0).unwrap().ip();
     lab()
         .access_entry(Node::B, &format!("a refusal by {policy}"), |entry| {
             entry.is("dst.workload", server)
                 && entry.is_inbound()
+                && entry
+                    .source()
+                    .is_some_and(|source| source.ip().to_canonical() == client)
                 && entry.error().is_some_and(|error| error.contains(policy))
         })
-        .unwrap()
+        .unwrap();
 }
 
 #[test]
@@ -250,6 +235,7 @@ spec: {{selector: {{matchLabels: {{app: mode}}}}, mtls: {{mode: {mode}}}}}
         lab().apply(&manifest).unwrap();
     };
     mode("STRICT");
+    lab().wait_for_policy("policy/mode", STRICT_POLICY).unwrap();
     may_not(
         "outside/legacy",
         "mode",
@@ -260,6 +246,9 @@ spec: {{selector: {{matchLabels: {{app: mode}}}}, mtls: {{mode: {mode}}}}}
     // A kubelet's health checks are plaintext too, and pass.
     lab().wait_ready("policy/mode").unwrap();
     mode("PERMISSIVE");
+    lab()
+        .wait_for_no_policy("policy/mode", STRICT_POLICY)
+        .unwrap();
     may("outside/legacy", "mode", 9000);
 }
 
@@ -277,7 +266,7 @@ fn a_connection_that_loses_permission_is_ended_and_others_live_on() {
         "DENY",
         "{from: [{source: {principals: [cluster.local/ns/shop/sa/client]}}]}",
     );
-    let ended = client.ended(SETTLES).unwrap();
+    let ended = client.ended(HANG_TIMEOUT).unwrap();
     assert!(
         matches!(ended.outcome, Outcome::Reset | Outcome::Closed),
         "{ended:?}"
@@ -313,7 +302,7 @@ metadata: {name: turns-strict, namespace: policy}
 spec: {selector: {matchLabels: {app: turns-strict}}, mtls: {mode: STRICT}}
 ";
     lab().apply(manifest).unwrap();
-    let ended = plain.ended(SETTLES).unwrap();
+    let ended = plain.ended(HANG_TIMEOUT).unwrap();
     assert!(
         matches!(ended.outcome, Outcome::Reset | Outcome::Closed),
         "{ended:?}"
@@ -328,6 +317,9 @@ fn deleting_a_policy_ends_its_effect() {
     may_not("shop/client", "deleted", 9000, "policy/deleted");
     lab()
         .delete("authorizationpolicy", "policy/deleted")
+        .unwrap();
+    lab()
+        .wait_for_no_policy("policy/deleted", "policy/deleted")
         .unwrap();
     may("shop/client", "deleted", 9000);
 }

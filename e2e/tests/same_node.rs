@@ -7,12 +7,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use e2e::access_log::Entry;
 use e2e::environment::Environment;
-use e2e::handle::{Lab, Start, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, Start, eventually};
 use e2e::topology::{Layout, Node};
 use e2e::traffic::{Outcome, Report};
 
@@ -20,7 +19,6 @@ use e2e::traffic::{Outcome, Report};
 const MESH: &str = include_str!("../manifests/mesh.yaml");
 const CLIENT: &str = "spiffe://cluster.local/ns/shop/sa/client";
 const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
-const SETTLES: Duration = Duration::from_secs(20);
 
 fn lab() -> &'static Lab {
     static LAB: OnceLock<Result<Lab, String>> = OnceLock::new();
@@ -50,8 +48,9 @@ fn start() -> Result<Lab> {
         api_server: false,
     };
     let lab = Lab::start(&environment, &start, |_progress| {})?;
+    lab.wait_for_ready_pods()?;
     // Without certificates at hand connections take the tunnel, which is right and not what is tested here.
-    eventually("the shortcut is taken", SETTLES, || {
+    eventually("the shortcut is taken", HANG_TIMEOUT, || {
         let target = lab.v4("shop/web-a", 9000)?.to_string();
         lab.traffic("shop/client", &["echo", &target])?;
         ensure!(opened(&lab, "none")? > 0.0, "not yet");
@@ -160,14 +159,12 @@ spec:
     lab().wait_ready("shop/guarded").unwrap();
     let target = lab().v4("shop/guarded", 9000).unwrap();
     let words = ["echo", &target.to_string()];
-    eventually("it is reached without a tunnel", SETTLES, || {
+    eventually("it is reached without a tunnel", HANG_TIMEOUT, || {
         let report = lab().traffic("shop/client", &words)?;
         ensure!(report.is_done(), "{}", report.outcome);
-        let lines = lab().access_log(Node::A)?;
-        let taken = lines
-            .iter()
-            .any(|line| line.source() == report.local && line.is("transport", "same-node"));
-        ensure!(taken, "it took the tunnel");
+        let of_it = |line: &Entry| line.source() == report.local && !line.is_inbound();
+        let line = lab().access_entry(Node::A, "the connection", of_it)?;
+        ensure!(line.is("transport", "same-node"), "it took the tunnel");
         Ok(())
     })
     .unwrap();
@@ -181,14 +178,10 @@ spec:
   rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/client]}}]}]
 ";
     lab().apply(policy).unwrap();
-    let ended = live.ended(SETTLES).unwrap();
+    let ended = live.ended(HANG_TIMEOUT).unwrap();
     assert_eq!(ended.outcome, Outcome::Reset, "{ended:?}");
-    eventually("it is kept out", SETTLES, || {
-        let report = lab().traffic("shop/client", &words)?;
-        ensure!(!report.is_done(), "it is still let in");
-        Ok(())
-    })
-    .unwrap();
+    lab().wait_for_policy("shop/guarded", "shop/guard").unwrap();
+    lab().require_denied("shop/client", &words).unwrap();
     let said = |words: &str| {
         let of_it = |entry: &Entry| {
             let error = entry.error().unwrap_or_default();

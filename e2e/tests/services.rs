@@ -5,20 +5,18 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use e2e::access_log::Entry;
 use e2e::dns::client::Answered;
-use e2e::handle::{Lab, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, Shared, eventually};
 use e2e::manifests::BUILT_IN;
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
+use serde_json::Value;
 
 static SHARED: Shared = Shared::changed("services", env!("CARGO_BIN_EXE_e2e"), on_demand_on_node_a);
 
-/// A change takes its way through control plane and proxy well within this.
-const SETTLES: Duration = Duration::from_secs(15);
 /// A client on either node.
 const CLIENTS: [(&str, Node); 2] = [("shop/client", Node::A), ("shop/vault", Node::B)];
 
@@ -33,6 +31,7 @@ fn on_demand_on_node_a() -> String {
         if document.contains("name: ztunnel-a\n") {
             let settings = "    env:
     - {name: XDS_ON_DEMAND, value: \"true\"}
+    - {name: XDS_ON_DEMAND_TIMEOUT, value: 60s}
     - {name: ISTIO_META_DNS_CAPTURE, value: \"false\"}\n";
             Some(document.replacen("    env:\n", settings, 1))
         } else if document.contains("name: istio-cni-node-a\n") {
@@ -94,11 +93,36 @@ fn logged(node: Node, source: SocketAddr) -> Entry {
         .unwrap()
 }
 
+/// Waits until a ztunnel has a service in the wanted form. Once node b has it, so has the control plane, which node a asks.
+fn wait_for_service(node: Node, hostname: &str, wanted: impl Fn(&Value) -> bool) {
+    lab()
+        .wait_for_config(node, hostname, |dump| {
+            let mut services = dump["services"].as_array().into_iter().flatten();
+            let service = services.find(|service| service["hostname"] == hostname);
+            let service = service.context("it is unknown")?;
+            ensure!(wanted(service), "{service}");
+            Ok(())
+        })
+        .unwrap();
+}
+
+/// The workload uids of a service's healthy endpoints.
+fn healthy_endpoints(service: &Value) -> Vec<&str> {
+    let endpoints = service["endpoints"].as_object().into_iter().flatten();
+    let healthy = endpoints.filter(|(_, endpoint)| endpoint["status"] == "Healthy");
+    healthy.map(|(uid, _)| uid.as_str()).collect()
+}
+
+fn has_endpoint(service: &Value) -> bool {
+    !healthy_endpoints(service).is_empty()
+}
+
 /// Clients on both nodes reach this address of a service, and their proxies say which service it is and who serves it.
 fn reaches(target: &str, service: &str, server: SocketAddr) {
+    wait_for_service(Node::B, service, has_endpoint);
     let target = target.parse().unwrap();
     for (client, node) in CLIENTS {
-        let source = eventually(&format!("{client} reaches {service}"), SETTLES, || {
+        let source = eventually(&format!("{client} reaches {service}"), HANG_TIMEOUT, || {
             echo(client, target)
         });
         let entry = logged(node, source.unwrap());
@@ -107,30 +131,25 @@ fn reaches(target: &str, service: &str, server: SocketAddr) {
     }
 }
 
-/// A client's connection is reset, and its proxy says why.
+/// Each of a client's connections is reset, and its proxy says why.
 fn is_refused(client: &str, node: Node, target: &str, why: &str) {
+    for report in lab().require_denied(client, &["echo", target]).unwrap() {
+        assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+    }
     let from = lab().v4(client, 0).unwrap().ip();
-    eventually(&format!("{client} is refused: {why}"), SETTLES, || {
-        let outcome = lab().traffic(client, &["echo", target])?.outcome;
-        ensure!(outcome == Outcome::Reset, "{outcome}");
-        let entries = lab().access_log(node)?;
-        let refusal = entries.iter().rev().find(|entry| {
-            entry.source().is_some_and(|source| source.ip() == from)
-                && entry.error().is_some_and(|error| error.contains(why))
-        });
-        refusal
-            .map(drop)
-            .with_context(|| format!("{:?}", entries.last()))
-    })
-    .unwrap();
+    let refusal = |entry: &Entry| {
+        entry.source().is_some_and(|source| source.ip() == from)
+            && entry.error().is_some_and(|error| error.contains(why))
+    };
+    lab().access_entry(node, why, refusal).unwrap();
 }
 
 /// What the control plane says of an object, once it says something of that kind.
-fn condition(kind: &str, object: &str, name: &str) -> serde_json::Value {
+fn condition(kind: &str, object: &str, name: &str) -> Value {
     let path = format!(".status/{kind}/{object}/istiod-lite.json");
     let path = lab().state().manifests().join(path);
-    eventually(&format!("{kind} {object} has {name}"), SETTLES, || {
-        let status: serde_json::Value = serde_json::from_slice(&std::fs::read(&path)?)?;
+    eventually(&format!("{kind} {object} has {name}"), HANG_TIMEOUT, || {
+        let status: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
         let conditions = status["status"]["conditions"].as_array();
         let found = conditions
             .into_iter()
@@ -166,8 +185,8 @@ fn a_host_without_address_is_given_one_under_which_it_is_reached() {
         .state()
         .manifests()
         .join(".status/ServiceEntry/shop/auto/istiod-lite.json");
-    let given = eventually("an address is given", SETTLES, || {
-        let status: serde_json::Value = serde_json::from_slice(&std::fs::read(&path)?)?;
+    let given = eventually("an address is given", HANG_TIMEOUT, || {
+        let status: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
         let address = &status["status"]["addresses"][0];
         ensure!(address["host"] == "auto.example.com", "{status}");
         Ok(address["value"].as_str().context("text")?.to_owned())
@@ -201,8 +220,9 @@ fn a_host_is_its_own_endpoint_where_it_is_found_by_name() {
     let spec = "{hosts: [host.lab.example], addresses: [192.0.2.30], resolution: DNS,
           ports: [{number: 53, name: tcp-dns, protocol: TCP}]}";
     entry("shop", "by-name", spec);
+    wait_for_service(Node::B, "host.lab.example", has_endpoint);
     // The lab's DNS server is that host; node a's pods reach it themselves, as their DNS is not served.
-    let answered: Answered = eventually("the host answers", SETTLES, || {
+    let answered: Answered = eventually("the host answers", HANG_TIMEOUT, || {
         let question = [
             "resolve",
             "host.lab.example",
@@ -240,6 +260,7 @@ fn a_host_that_has_no_address_refuses_and_says_so() {
     let spec = "{hosts: [missing.lab.example], addresses: [192.0.2.31], resolution: DNS,
           ports: [{number: 9000, name: tcp-echo, protocol: TCP}]}";
     entry("shop", "missing", spec);
+    wait_for_service(Node::B, "missing.lab.example", has_endpoint);
     let why = "missing.lab.example, but it has no address";
     for (client, node) in CLIENTS {
         is_refused(client, node, "192.0.2.31:9000", why);
@@ -289,15 +310,12 @@ fn without_resolution_a_connection_goes_where_the_client_sent_it() {
         lone.ip()
     );
     entry("shop", "pass", &spec);
+    wait_for_service(Node::B, "pass.example.com", |_| true);
     for (client, node) in CLIENTS {
-        eventually(&format!("{client} is passed through"), SETTLES, || {
-            let entry = logged(node, echo(client, lone)?);
-            ensure!(entry.is("dst.addr", &lone.to_string()), "{entry}");
-            // Until the entry is known, the pod at that address has a name.
-            ensure!(entry.field("dst.workload").is_none(), "{entry}");
-            Ok(())
-        })
-        .unwrap();
+        let entry = logged(node, echo(client, lone).unwrap());
+        assert!(entry.is("dst.addr", &lone.to_string()), "{entry}");
+        // Without the entry, the pod at that address would have a name.
+        assert!(entry.field("dst.workload").is_none(), "{entry}");
     }
 }
 
@@ -337,10 +355,13 @@ metadata: {{name: web, namespace: team}}
     entry("team", "hidden", &spec);
     let told = condition("ServiceEntry", "team/hidden", "istio.io/VisibilityApplied");
     assert_eq!(told["reason"], "Namespace");
+    wait_for_service(Node::B, "team.example.com", |service| {
+        has_endpoint(service) && service["visibility"] == "Namespace"
+    });
     let target: SocketAddr = "192.0.2.20:9000".parse().unwrap();
     for (client, node) in [("team/inside-a", Node::A), ("team/inside-b", Node::B)] {
         lab().wait_ready(client).unwrap();
-        let source = eventually(&format!("{client} sees it"), SETTLES, || {
+        let source = eventually(&format!("{client} sees it"), HANG_TIMEOUT, || {
             echo(client, target)
         });
         let entry = logged(node, source.unwrap());
@@ -348,10 +369,9 @@ metadata: {{name: web, namespace: team}}
     }
     for (client, node) in CLIENTS {
         // To others it is not there: they are sent where they wanted to go, where nobody is.
-        let report = lab()
-            .traffic(client, &["echo", &target.to_string()])
+        lab()
+            .require_denied(client, &["echo", &target.to_string()])
             .unwrap();
-        assert_ne!(report.outcome, Outcome::Done, "{client}");
         let from = lab().v4(client, 0).unwrap().ip();
         let passed = |entry: &Entry| {
             entry.is_final()
@@ -389,29 +409,37 @@ spec:
         for _ in 0..8 {
             let report = lab().traffic(client, &["get", "10.96.0.42:80"])?;
             ensure!(report.is_done(), "{client}: {}", report.outcome);
-            let page: serde_json::Value = serde_json::from_str(&report.answer.unwrap_or_default())?;
+            let page: Value = serde_json::from_str(&report.answer.unwrap_or_default())?;
             pods.push(page["pod"].as_str().context("a name")?.to_owned());
         }
         pods.dedup();
         Ok(pods)
     };
-    let is_answered_by = |client: &str, pod: &str| {
-        eventually(&format!("{client} is answered by {pod}"), SETTLES, || {
-            let pods = answers(client)?;
-            ensure!(pods == [pod], "{pods:?}");
-            Ok(())
-        })
-        .unwrap();
+    let has_endpoints = |node: Node, pods: &[&str]| {
+        wait_for_service(node, "near.shop.svc.cluster.local", |service| {
+            let names = healthy_endpoints(service).into_iter();
+            names
+                .filter_map(|uid| uid.rsplit('/').next())
+                .eq(pods.iter().copied())
+        });
     };
+    let is_answered_by = |client: &str, pod: &str| assert_eq!(answers(client).unwrap(), [pod]);
+    has_endpoints(Node::B, &["near-a", "near-b"]);
+    // The first connection makes node a ask for the service.
+    lab()
+        .traffic("shop/client", &["get", "10.96.0.42:80"])
+        .unwrap();
+    has_endpoints(Node::A, &["near-a", "near-b"]);
     is_answered_by("shop/client", "near-a");
     is_answered_by("shop/vault", "near-b");
     lab().delete("pod", "shop/near-a").unwrap();
+    has_endpoints(Node::A, &["near-b"]);
     is_answered_by("shop/client", "near-b");
     // Node a hears of a pod that it never asked for, since it backs a service that it did ask for.
     lab()
         .apply(&pod("shop", "near-again", "near", Node::A))
         .unwrap();
-    lab().wait_ready("shop/near-again").unwrap();
+    has_endpoints(Node::A, &["near-again", "near-b"]);
     is_answered_by("shop/client", "near-again");
 }
 
@@ -448,6 +476,11 @@ spec:
         (&told["status"], &told["reason"]),
         (&"True".into(), &"WaypointAccepted".into())
     );
+    wait_for_service(Node::B, "guarded.shop.svc.cluster.local", |service| {
+        service["weightedWaypoints"]
+            .to_string()
+            .contains("10.96.9.2")
+    });
     for (client, node) in CLIENTS {
         is_refused(
             client,
@@ -487,16 +520,9 @@ metadata: {name: never-asked-for, namespace: strict}
 spec: {clusterIP: 10.96.0.99, clusterIPs: [10.96.0.99], ports: [{name: tcp, port: 1}]}
 ";
     lab().apply(lone).unwrap();
-    let knows = |node: &str| {
-        let dump = lab()
-            .traffic(node, &["get", "127.0.0.1:15000", "/config_dump"])
-            .unwrap();
-        dump.answer.unwrap_or_default().contains("never-asked-for")
-    };
-    eventually("node b knows it", SETTLES, || {
-        ensure!(knows("node-b"));
-        Ok(())
-    })
-    .unwrap();
-    assert!(!knows("node-a"));
+    wait_for_service(Node::B, "never-asked-for.strict.svc.cluster.local", |_| {
+        true
+    });
+    let on_demand = lab().config_dump(Node::A).unwrap().to_string();
+    assert!(!on_demand.contains("never-asked-for"));
 }

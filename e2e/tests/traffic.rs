@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use e2e::environment::Environment;
-use e2e::handle::{Lab, Shared};
+use e2e::handle::{HANG_TIMEOUT, Lab, Shared, eventually};
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 
@@ -306,15 +306,11 @@ fn what_passed_is_counted_by_both_proxies() {
         sides.map(|(node, reporter)| count(node, reporter, "istio_tcp_received_bytes_total"));
     echo("shop/stranger", web_b(9000), 123_456);
     for ((node, reporter), before) in sides.into_iter().zip(before) {
-        e2e::handle::eventually(
-            "the bytes are counted",
-            std::time::Duration::from_secs(5),
-            || {
-                let counted = count(node, reporter, "istio_tcp_received_bytes_total") - before;
-                anyhow::ensure!(counted == 123_456, "{reporter} counted {counted}");
-                Ok(())
-            },
-        )
+        eventually("the bytes are counted", HANG_TIMEOUT, || {
+            let counted = count(node, reporter, "istio_tcp_received_bytes_total") - before;
+            anyhow::ensure!(counted == 123_456, "{reporter} counted {counted}");
+            Ok(())
+        })
         .unwrap();
     }
 }

@@ -8,12 +8,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use anyhow::ensure;
 use e2e::access_log::Entry;
 use e2e::environment::Environment;
-use e2e::handle::{Forward, Lab, Shared, Tunnel, eventually};
+use e2e::handle::{Forward, HANG_TIMEOUT, Lab, Shared, Tunnel, eventually, every_attempt};
 use e2e::topology::Node;
 use e2e::traffic::proxied::Told;
 use e2e::traffic::{Outcome, Report};
@@ -148,9 +147,10 @@ fn lab() -> &'static Lab {
         for pod in ["shop/native", "shop/envoy", "shop/wp"] {
             lab.wait_ready(pod).unwrap();
         }
+        lab.wait_for_ready_pods().unwrap();
         // The client's proxy has heard of all of them once it takes their way.
         let reached = |target: &str, wanted: &str| {
-            eventually(wanted, Duration::from_secs(20), || {
+            eventually(wanted, HANG_TIMEOUT, || {
                 let report = lab.traffic("shop/client", &["get", target])?;
                 let answer = report.answer.unwrap_or_default();
                 ensure!(answer.contains(wanted), "{answer}");
@@ -253,8 +253,7 @@ fn a_captured_pod_reaches_it_by_tunnel_under_both_identities() {
         seen["client"].as_str().unwrap().starts_with("127.0.0.1:"),
         "{seen}"
     );
-    let log = lab().log("shop_native_tunnel").unwrap();
-    assert!(log.contains(CLIENT_ID), "{log}");
+    lab().logged("shop_native_tunnel", &[CLIENT_ID]).unwrap();
 }
 
 #[test]
@@ -318,10 +317,13 @@ fn it_reaches_captured_pods_by_a_tunnel_of_its_own() {
 fn what_it_may_do_is_decided_by_its_own_identity() {
     // The vault lets the client in and nobody else.
     let vault = lab().v4("shop/vault", 9000).unwrap();
-    let refusal = forward(vault, "spiffe://cluster.local/ns/shop/sa/vault")
-        .refusal()
+    lab()
+        .wait_for_policy("shop/vault", "shop/vault-clients")
         .unwrap();
-    assert!(refusal.contains("status 401"), "{refusal}");
+    let mut to_vault = forward(vault, "spiffe://cluster.local/ns/shop/sa/vault");
+    for refusal in every_attempt(|| to_vault.refusal()).unwrap() {
+        assert!(refusal.contains("status 401"), "{refusal}");
+    }
     let denied = entry(Node::B, "the denial", |entry| {
         entry.is("src.identity", NATIVE_ID) && entry.is("dst.workload", "vault")
     });
@@ -339,8 +341,12 @@ fn a_pod_that_says_so_and_listens_to_no_tunnel_is_never_reached_in_plaintext() {
     }
     let wire = lab().start_sniffing(Node::B, None).unwrap();
     let target = lab().v4("shop/envoy", 9000).unwrap();
-    let report = attempt("shop/client", &["echo", &target.to_string()]);
-    assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+    for report in lab()
+        .require_denied("shop/client", &["echo", &target.to_string()])
+        .unwrap()
+    {
+        assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+    }
     let traffic = wire.finish().unwrap();
     assert!(
         !traffic.flows.iter().any(|flow| flow.destination == target),
@@ -396,14 +402,18 @@ fn the_same_over_ipv6() {
 
 #[test]
 fn the_bytes_of_the_header_are_not_the_connections() {
-    let report = talk("shop/client", &["get", "10.96.0.62:80"]);
+    // Longer than any request of the other tests, so that its length identifies it.
+    let path = format!("/{}", "x".repeat(500));
+    let report = talk("shop/client", &["get", "10.96.0.62:80", &path]);
     let source = report.local.unwrap();
     let outbound = entry(Node::A, "the connection", |entry| {
         entry.source() == Some(source)
     });
     let sent = outbound.number("bytes_sent").unwrap();
     let inbound = entry(Node::B, "the same inbound", |entry| {
-        entry.is("dst.workload", "wp") && entry.is("src.identity", CLIENT_ID)
+        entry.is("dst.workload", "wp")
+            && entry.is("src.identity", CLIENT_ID)
+            && entry.number("bytes_recv") > Some(500)
     });
     assert_eq!(inbound.number("bytes_recv"), Some(sent), "{inbound}");
 }
@@ -440,7 +450,7 @@ fn envoy_as_a_sidecar_speaks_with_captured_pods_both_ways() {
 
     // Captured → Envoy.
     let target = lab().v4("shop/envoy", 9000).unwrap().to_string();
-    eventually("Envoy takes tunnels", Duration::from_secs(20), || {
+    eventually("Envoy takes tunnels", HANG_TIMEOUT, || {
         let report = lab().traffic("shop/client", &["echo", &target, "--bytes", "100000"])?;
         ensure!(report.is_done(), "{report:?}");
         Ok(())

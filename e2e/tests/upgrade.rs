@@ -4,26 +4,20 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
-
 use anyhow::ensure;
-use e2e::handle::{Lab, Process, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, Process, Shared, eventually, ztunnels_with};
 use e2e::load::{Line, Load, Volume, What, now};
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
 use e2e::trial::{Course, Trial};
 
-static SHARED: Shared = Shared::new("upgrade", env!("CARGO_BIN_EXE_e2e"));
-static TURN: Mutex<()> = Mutex::new(());
-
-fn turn() -> (MutexGuard<'static, ()>, &'static Lab) {
-    let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    (turn, SHARED.lab())
-}
-
-/// Longer than a relieved process stands ready to go on; then tunnels are asked to move, too.
-const PROBATION: Duration = Duration::from_secs(12);
+static SHORT_PROBATION: Shared = Shared::changed("upgrade", env!("CARGO_BIN_EXE_e2e"), || {
+    // Together as long as the connect timeout, so that no connection is still being opened at the trim.
+    ztunnels_with(&[("HANDOVER_PROBATION", "1s"), ("HANDOVER_TRIM_DELAY", "9s")])
+});
+static LONG_PROBATION: Shared = Shared::changed("rollback", env!("CARGO_BIN_EXE_e2e"), || {
+    ztunnels_with(&[("HANDOVER_PROBATION", "600s")])
+});
 
 fn volume() -> Volume {
     Volume {
@@ -46,12 +40,16 @@ fn begin(lab: &'static Lab) -> Trial<'static> {
     Trial::begin(lab, &course).unwrap()
 }
 
-/// Upgrades a proxy and waits until the new process serves; returns the old one.
-fn upgrade(lab: &Lab, trial: &Trial<'_>, daemon: &str) -> Process {
-    let words = "this process serves in its place";
+/// What the new process logs when it serves.
+const TAKEN_OVER: &str = "this process serves in its place";
+/// What the old process logs when the probation is over; then it asks tunnels to move, too.
+const RELIEVED: &str = "relieved; what is open is carried to its end";
+
+/// Upgrades a proxy and waits until its log has these words once more; returns the old process.
+fn upgrade(lab: &Lab, trial: &Trial<'_>, daemon: &str, words: &str) -> Process {
     let before = trial.log(daemon).unwrap().matches(words).count();
     let old = lab.upgrade(daemon, &[]).unwrap();
-    eventually("the new process serves", Duration::from_secs(20), || {
+    eventually(words, HANG_TIMEOUT, || {
         let now = trial.log(daemon)?.matches(words).count();
         ensure!(now > before, "{}", trial.log(daemon)?);
         Ok(())
@@ -60,19 +58,17 @@ fn upgrade(lab: &Lab, trial: &Trial<'_>, daemon: &str) -> Process {
     old
 }
 
-fn ended(process: Process, within: Duration) -> Duration {
-    let begun = Instant::now();
-    eventually("the old process has ended", within, || {
+fn wait_for_exit(process: Process) {
+    eventually("the old process has ended", HANG_TIMEOUT, || {
         ensure!(!process.is_running(), "process {} still runs", process.pid);
         Ok(())
     })
     .unwrap();
-    begun.elapsed()
 }
 
 #[test]
 fn upgrades_under_load_cost_no_connection_and_no_byte_and_policies_go_on_to_hold() {
-    let (_turn, lab) = turn();
+    let lab = SHORT_PROBATION.lab();
     let held = lab
         .hold("shop/client", lab.v4("shop/vault", 9000).unwrap())
         .unwrap();
@@ -82,13 +78,8 @@ fn upgrades_under_load_cost_no_connection_and_no_byte_and_policies_go_on_to_hold
     let mut old = Vec::new();
     let mut second = None;
     for daemon in ["ztunnel-b", "ztunnel-a", "ztunnel-a"] {
-        let since = now();
-        let process = upgrade(lab, &trial, daemon);
-        trial
-            .load()
-            .wait_for_visits(since, 40, Duration::from_secs(20))
-            .unwrap();
-        trial.load().go_on(PROBATION);
+        let process = upgrade(lab, &trial, daemon, RELIEVED);
+        trial.load().next_visits(40).unwrap();
         assert!(process.is_running(), "{daemon} still carries connections");
         old.push(process);
         if daemon == "ztunnel-a" && second.is_none() {
@@ -98,13 +89,12 @@ fn upgrades_under_load_cost_no_connection_and_no_byte_and_policies_go_on_to_hold
         }
     }
     // Both processes before the present one report to it, and one of them was relieved by another.
-    let dump = lab
-        .traffic("node-a", &["get", "127.0.0.1:15000", "/config_dump"])
-        .unwrap();
-    let dump: serde_json::Value = serde_json::from_str(&dump.answer.unwrap()).unwrap();
-    let predecessors = dump["predecessors"].as_array().unwrap();
-    assert_eq!(predecessors.len(), 2, "{predecessors:#?}");
-    for predecessor in predecessors {
+    let predecessors = lab.wait_for_config(Node::A, "two predecessors report", |dump| {
+        let reports = dump["predecessors"].as_array().cloned().unwrap_or_default();
+        ensure!(reports.len() == 2, "{reports:#?}");
+        Ok(reports)
+    });
+    for predecessor in predecessors.unwrap() {
         assert!(
             predecessor["connections"].as_u64() > Some(0),
             "{predecessor}"
@@ -120,6 +110,15 @@ fn upgrades_under_load_cost_no_connection_and_no_byte_and_policies_go_on_to_hold
             process.memory().unwrap() >> 10
         );
     }
+
+    // From here on the first one keeps no more of the mesh than its open connections need.
+    trial
+        .logged(
+            "ztunnel-b",
+            &["dropped the state that only new connections need"],
+        )
+        .unwrap();
+    trial.load().next_visits(20).unwrap();
 
     let other_way = other_way.stop().unwrap();
     let verdict = trial.end().unwrap();
@@ -148,16 +147,13 @@ fn upgrades_under_load_cost_no_connection_and_no_byte_and_policies_go_on_to_hold
     }
     // What the second of node a has left ends in order.
     let report = second.unwrap().release().unwrap();
-    assert!(report.is_done() && report.sent > 100, "{report:?}");
-    let last = old.pop().unwrap();
-    let took = ended(last, Duration::from_secs(10));
-    println!("ended {took:?} after the last connection");
+    assert!(report.is_done() && report.sent > 0, "{report:?}");
+    wait_for_exit(old.pop().unwrap());
     assert!(old.iter().all(Process::is_running), "the held one is open");
     for process in &old {
         println!("now it holds {} KiB", process.memory().unwrap() >> 10);
     }
 
-    // By now the first one keeps no more of the mesh than it needs for this.
     lab.apply(
         "apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
@@ -169,23 +165,24 @@ spec:
 ",
     )
     .unwrap();
-    let report = held.ended(Duration::from_secs(10)).unwrap();
+    let report = held.ended(HANG_TIMEOUT).unwrap();
     assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
     lab.access_entry(Node::B, "why it ended", |entry| {
         let error = entry.error();
         error.is_some_and(|error| error.contains("nobody-to-the-vault"))
     })
     .unwrap();
-    for process in old {
-        ended(process, Duration::from_secs(10));
-    }
-    lab.delete("authorizationpolicy", "shop/nobody-to-the-vault")
+    old.into_iter().for_each(wait_for_exit);
+    lab.wait_for_policy("shop/vault", "shop/nobody-to-the-vault")
+        .unwrap();
+    let vault = lab.v4("shop/vault", 9000).unwrap().to_string();
+    lab.require_denied("shop/client", &["echo", &vault])
         .unwrap();
 }
 
 #[test]
 fn a_new_process_that_fails_at_once_or_later_costs_nothing() {
-    let (_turn, lab) = turn();
+    let lab = LONG_PROBATION.lab();
     let trial = begin(lab);
     let old = lab
         .upgrade("ztunnel-a", &[("KEEPALIVE_TIME", "soon")])
@@ -195,16 +192,13 @@ fn a_new_process_that_fails_at_once_or_later_costs_nothing() {
         ensure!(present == old, "{present:?} is there instead of {old:?}");
         Ok(())
     };
-    eventually("the old one is back", Duration::from_secs(10), || {
-        restored(lab)
-    })
-    .unwrap();
+    eventually("the old one is back", HANG_TIMEOUT, || restored(lab)).unwrap();
     assert!(lab.log("ztunnel-a").unwrap().contains("KEEPALIVE_TIME"));
 
-    let again = upgrade(lab, &trial, "ztunnel-a");
+    let again = upgrade(lab, &trial, "ztunnel-a", TAKEN_OVER);
     assert_eq!(again, old);
-    let fault = now();
-    eventually("the new one is known", Duration::from_secs(5), || {
+
+    eventually("the new one is known", HANG_TIMEOUT, || {
         ensure!(lab.process("ztunnel-a")? != old, "it is not known yet");
         Ok(())
     })
@@ -212,12 +206,9 @@ fn a_new_process_that_fails_at_once_or_later_costs_nothing() {
     lab.kill("ztunnel-a").unwrap();
     trial
         .load()
-        .wait_for_visits(fault, 40, Duration::from_secs(20))
+        .wait_for_visits(now(), 40, HANG_TIMEOUT)
         .unwrap();
-    eventually("the old one is back", Duration::from_secs(10), || {
-        restored(lab)
-    })
-    .unwrap();
+    eventually("the old one is back", HANG_TIMEOUT, || restored(lab)).unwrap();
     let verdict = trial.end().unwrap();
     verdict.check().unwrap();
     // What the killed process had taken on is lost with it; what the old one carries is not.

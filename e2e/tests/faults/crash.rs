@@ -4,17 +4,17 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
+use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::load::{Line, now};
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
+use e2e::trial::Timings;
 
-use crate::ground::{bounded, judge, timed, turn};
+use super::ground::{judge, turn};
 
-/// A visit that takes longer has met the fault.
-const SLOW: Duration = Duration::from_secs(1);
-
-#[test]
-fn a_killed_control_plane_disturbs_no_traffic_and_new_pods_wait_for_it() {
+pub(crate) fn control_plane_killed() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let lab = turn.lab;
     let trial = turn.begin();
@@ -22,10 +22,11 @@ fn a_killed_control_plane_disturbs_no_traffic_and_new_pods_wait_for_it() {
     turn.apply_pod("shop/late", Node::B);
     lab.wait_ready("shop/late").unwrap();
     // It runs, captured; but nobody has heard of it yet, so it neither speaks nor is it spoken to.
+    let web = turn.echo("shop/web-a").to_string();
     let out = lab
-        .traffic("shop/late", &["echo", &turn.echo("shop/web-a").to_string()])
-        .unwrap();
-    assert!(!out.is_done(), "{out:?}");
+        .require_denied("shop/late", &["echo", &web])
+        .unwrap()
+        .remove(0);
     let entry = lab
         .access_entry(Node::B, "why the new pod may not speak", |entry| {
             entry.source() == out.local
@@ -33,43 +34,39 @@ fn a_killed_control_plane_disturbs_no_traffic_and_new_pods_wait_for_it() {
         .unwrap();
     let error = entry.error().unwrap_or_default();
     assert!(error.contains("not known to the mesh"), "{entry}");
-    trial.load().go_on(Duration::from_secs(2));
+    trial.load().next_visits(20).unwrap();
 
     lab.let_start("istiod-lite").unwrap();
-    let (report, took) = timed(|| {
-        e2e::handle::eventually("the new pod speaks", Duration::from_secs(30), || {
-            let report =
-                lab.traffic("shop/late", &["echo", &turn.echo("shop/web-a").to_string()])?;
-            anyhow::ensure!(report.is_done(), "{report:?}");
-            Ok(report)
+    timings.time("first connection", || {
+        eventually("the new pod speaks", HANG_TIMEOUT, || {
+            let report = lab.traffic("shop/late", &["echo", &web])?;
+            ensure!(report.is_done(), "{report:?}");
+            Ok(())
         })
+        .unwrap();
     });
-    report.unwrap();
-    bounded(
-        "from the control plane's start to a new pod's first connection",
-        took,
-        Duration::from_secs(20),
-    );
     let verdict = judge("control plane killed", trial);
     let failures = verdict.traffic.failures();
     assert!(failures.is_empty(), "{failures:?}");
     turn.remove_pod("shop/late");
+    timings
 }
 
-#[test]
-fn a_killed_proxy_costs_its_connections_and_no_more() {
+pub(crate) fn proxy_killed() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     for victim in ["ztunnel-b", "ztunnel-a"] {
         let trial = turn.begin();
         let fault = now();
         turn.lab.kill(victim).unwrap();
+        let killed = now();
         trial
             .load()
-            .wait_for_visits(fault, 20, Duration::from_secs(40))
+            .wait_for_visits(killed, 20, HANG_TIMEOUT)
             .unwrap();
         trial
             .load()
-            .wait_for_connections(fault, Duration::from_secs(20))
+            .wait_for_connections(killed, HANG_TIMEOUT)
             .unwrap();
         let verdict = judge(&format!("{victim} killed"), trial);
         for failure in verdict.traffic.failed(Line::Transfer) {
@@ -79,45 +76,28 @@ fn a_killed_proxy_costs_its_connections_and_no_more() {
             !verdict.traffic.failed(Line::Talk).is_empty(),
             "the kill was not noticed"
         );
-        let recovery = verdict.traffic.recovery(fault, SLOW).unwrap();
-        bounded(
-            &format!("{victim}: until new connections worked"),
-            recovery,
-            Duration::from_secs(15),
-        );
+        timings.record_recovery(&verdict.traffic, fault);
         turn.all_ready();
     }
+    timings
 }
 
-#[test]
-fn a_killed_agent_disturbs_no_traffic_and_no_pod_starts_without_it() {
+pub(crate) fn agent_killed() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let lab = turn.lab;
     let trial = turn.begin();
     lab.hold_down("istio-cni-node-b").unwrap();
     turn.apply_pod("shop/late", Node::B);
-    let refused = e2e::handle::eventually("CNI refuses", Duration::from_secs(10), || {
-        let record = lab.pod("shop/late")?;
-        let message = record.message.unwrap_or_default();
-        anyhow::ensure!(message.contains("not ready for the mesh"), "{message}");
-        anyhow::ensure!(record.containers.is_empty(), "a container runs");
-        Ok(message)
-    })
-    .unwrap();
-    println!("CNI said: {refused}");
-    trial.load().go_on(Duration::from_secs(1));
+    turn.wait_for_cni_refusal("shop/late");
+    trial.load().next_visits(20).unwrap();
+    turn.assert_not_started("shop/late");
 
     lab.let_start("istio-cni-node-b").unwrap();
-    let (ready, took) = timed(|| lab.wait_ready("shop/late"));
-    ready.unwrap();
-    bounded(
-        "from the agent's start to a new pod that runs",
-        took,
-        Duration::from_secs(20),
-    );
-    let report = e2e::handle::eventually("the new pod speaks", Duration::from_secs(10), || {
+    timings.time("pod start", || lab.wait_ready("shop/late").unwrap());
+    let report = eventually("the new pod speaks", HANG_TIMEOUT, || {
         let report = lab.traffic("shop/late", &["echo", &turn.echo("shop/web-a").to_string()])?;
-        anyhow::ensure!(report.outcome == Outcome::Done, "{report:?}");
+        ensure!(report.outcome == Outcome::Done, "{report:?}");
         Ok(report)
     })
     .unwrap();
@@ -126,13 +106,14 @@ fn a_killed_agent_disturbs_no_traffic_and_no_pod_starts_without_it() {
     let failures = verdict.traffic.failures();
     assert!(failures.is_empty(), "{failures:?}");
     turn.remove_pod("shop/late");
+    timings
 }
 
 /// All that node b's pods depend on.
 const NODE_B: [&str; 2] = ["istio-cni-node-b", "ztunnel-b"];
 
-#[test]
-fn daemons_may_come_back_in_any_order() {
+pub(crate) fn restart_in_any_order() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let lab = turn.lab;
     for order in [
@@ -141,37 +122,35 @@ fn daemons_may_come_back_in_any_order() {
         ["istiod-lite", "ztunnel-b", "istio-cni-node-b"],
     ] {
         let trial = turn.begin();
-        let fault = now();
         for daemon in order {
             lab.hold_down(daemon).unwrap();
         }
         for daemon in order {
             // The next one starts while this one still does.
             lab.let_start(daemon).unwrap();
-            trial.load().go_on(Duration::from_millis(700));
+            eventually(&format!("{daemon} has a process"), HANG_TIMEOUT, || {
+                lab.process(daemon)
+            })
+            .unwrap();
         }
         let last = now();
         trial
             .load()
-            .wait_for_visits(fault, 20, Duration::from_secs(60))
+            .wait_for_visits(last, 20, HANG_TIMEOUT)
             .unwrap_or_else(|error| panic!("{order:?}: {error:#}"));
         trial
             .load()
-            .wait_for_connections(last, Duration::from_secs(20))
+            .wait_for_connections(last, HANG_TIMEOUT)
             .unwrap_or_else(|error| panic!("{order:?}: {error:#}"));
         let verdict = judge(&order.join(", "), trial);
-        let recovery = verdict.traffic.recovery(last, SLOW).unwrap();
-        bounded(
-            "  from the last one's start until new connections worked",
-            recovery,
-            Duration::from_secs(20),
-        );
+        timings.record_recovery(&verdict.traffic, last);
         turn.all_ready();
     }
+    timings
 }
 
-#[test]
-fn daemons_killed_again_and_again_while_they_start_leave_nothing_broken() {
+pub(crate) fn killed_while_starting() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let lab = turn.lab;
     let trial = turn.begin();
@@ -193,18 +172,14 @@ fn daemons_killed_again_and_again_while_they_start_leave_nothing_broken() {
     let last = now();
     trial
         .load()
-        .wait_for_visits(last, 20, Duration::from_secs(60))
+        .wait_for_visits(last, 20, HANG_TIMEOUT)
         .unwrap();
     turn.all_ready();
     trial
         .load()
-        .wait_for_connections(now(), Duration::from_secs(20))
+        .wait_for_connections(now(), HANG_TIMEOUT)
         .unwrap();
     let verdict = judge("killed again and again", trial);
-    let recovery = verdict.traffic.recovery(last, SLOW).unwrap();
-    bounded(
-        "from the last kill until new connections worked",
-        recovery,
-        Duration::from_secs(30),
-    );
+    timings.record_recovery(&verdict.traffic, last);
+    timings
 }

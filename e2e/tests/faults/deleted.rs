@@ -2,17 +2,17 @@
 //! Pods that are deleted while they are spoken to: the other end hears of it, the log says why, and nothing is left.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use e2e::access_log::Entry;
-use e2e::handle::{Held, Lab, eventually};
+use e2e::handle::{HANG_TIMEOUT, Held, Lab, eventually};
 use e2e::load::{Event, Line, Load, Tally, Volume, What};
 use e2e::sniff::Flow;
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
+use e2e::trial::Timings;
 
-use crate::ground::{TRAFFIC, bounded, judge, timed, turn};
+use super::ground::{TRAFFIC, judge, turn};
 
 const ENDS: [(Node, &str); 2] = [(Node::A, "outbound"), (Node::B, "inbound")];
 
@@ -30,8 +30,8 @@ fn told_of(lab: &Lab, node: Node, direction: &str, to: SocketAddr) -> Result<Vec
     Ok(entries)
 }
 
-#[test]
-fn a_deleted_pod_ends_its_connections_on_both_sides_and_leaves_nothing_behind() {
+pub(crate) fn pod_with_connections() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let lab = turn.lab;
     turn.apply_pod("shop/brief", Node::B);
@@ -47,10 +47,7 @@ fn a_deleted_pod_ends_its_connections_on_both_sides_and_leaves_nothing_behind() 
         turn.spoken_to("shop/brief");
         let target = turn.echo("shop/brief");
         let open = |from: &str, to| {
-            eventually("it is spoken to", Duration::from_secs(10), || {
-                lab.hold(from, to)
-            })
-            .unwrap()
+            eventually("it is spoken to", HANG_TIMEOUT, || lab.hold(from, to)).unwrap()
         };
         let to_it: Vec<Held> = (0..10).map(|_| open("shop/client", target)).collect();
         let from_it: Vec<Held> = (0..10)
@@ -59,13 +56,13 @@ fn a_deleted_pod_ends_its_connections_on_both_sides_and_leaves_nothing_behind() 
         let told_before =
             ENDS.map(|(node, direction)| told_of(lab, node, direction, target).unwrap().len());
         lab.delete("pod", "shop/brief").unwrap();
-        let (reports, took) = timed(|| {
+        let reports = timings.time("peers notified", || {
             to_it
                 .into_iter()
-                .map(|held| held.ended(Duration::from_secs(20)).unwrap())
+                .map(|held| held.ended(HANG_TIMEOUT).unwrap())
                 .collect::<Vec<_>>()
         });
-        bounded("until every peer knew", took, Duration::from_secs(10));
+
         for report in &reports {
             assert!(
                 matches!(report.outcome, Outcome::Reset | Outcome::Closed),
@@ -74,7 +71,7 @@ fn a_deleted_pod_ends_its_connections_on_both_sides_and_leaves_nothing_behind() 
         }
         for ((node, direction), before) in ENDS.into_iter().zip(told_before) {
             let what = format!("{node} tells how all connections of round {round} ended");
-            eventually(&what, Duration::from_secs(10), || {
+            eventually(&what, HANG_TIMEOUT, || {
                 let told = told_of(lab, node, direction, target)?;
                 let (latest, told) = (told.last().cloned(), told.len() - before);
                 ensure!(told >= reports.len(), "it tells of {told}: {latest:?}");
@@ -83,7 +80,7 @@ fn a_deleted_pod_ends_its_connections_on_both_sides_and_leaves_nothing_behind() 
             .unwrap();
         }
         drop(from_it);
-        turn.wait_until_gone("shop/brief");
+        lab.wait_gone("shop/brief").unwrap();
     }
     let verdict = judge("a pod deleted", trial);
     let failures = verdict.traffic.failures();
@@ -91,10 +88,11 @@ fn a_deleted_pod_ends_its_connections_on_both_sides_and_leaves_nothing_behind() 
     for (node, before) in Node::ALL.into_iter().zip(before) {
         turn.until_released(node, before, TRAFFIC);
     }
+    timings
 }
 
-#[test]
-fn a_pod_that_is_deleted_in_the_middle_of_transfers_ends_each_with_no_wrong_byte() {
+pub(crate) fn pod_with_transfers() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let lab = turn.lab;
     turn.apply_pod("shop/brief", Node::B);
@@ -111,7 +109,7 @@ fn a_pod_that_is_deleted_in_the_middle_of_transfers_ends_each_with_no_wrong_byte
     let wires = Node::ALL.map(|node| lab.start_sniffing(node, Some(&marker)).unwrap());
     let targets = [turn.echo("shop/brief")];
     let load = Load::start(lab, "shop/client", &targets, &volume, &marker).unwrap();
-    load.go_on(Duration::from_secs(1));
+    load.wait_for_bytes(8, 100_000).unwrap();
     let before = load.so_far();
     let ended = |tally: &Tally| {
         let ends = tally.events.iter().filter_map(|event| match &event.what {
@@ -132,16 +130,12 @@ fn a_pod_that_is_deleted_in_the_middle_of_transfers_ends_each_with_no_wrong_byte
         let ends = ends.filter(|event| matches!(event.what, What::Ended { .. }));
         (ends.count() >= 8).then_some(())
     };
-    let ((), took) = timed(|| {
-        load.wait(Duration::from_secs(20), "the end of all transfers", wanted)
+    timings.time("transfers ended", || {
+        load.wait(HANG_TIMEOUT, "the end of all transfers", wanted)
             .unwrap()
     });
-    bounded(
-        "until every transfer had ended",
-        took,
-        Duration::from_secs(10),
-    );
-    turn.wait_until_gone("shop/brief");
+
+    lab.wait_gone("shop/brief").unwrap();
     for (outcome, sent, received) in ended(&load.stop().unwrap()) {
         // Told as a break by the pod or its proxy, or as the application's own end; never as success, for it was none.
         assert!(
@@ -159,4 +153,5 @@ fn a_pod_that_is_deleted_in_the_middle_of_transfers_ends_each_with_no_wrong_byte
         let tunnelled = |flow: &Flow| flow.is_tunnel() && flow.tls_records > 0;
         assert!(wire.flows.iter().any(tunnelled), "{wire:?}");
     }
+    timings
 }

@@ -1,16 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Daemons that run out of file descriptors: they say so, what is open goes on, and all is well once they have some again.
 
-use std::time::Duration;
-
 use anyhow::ensure;
-use e2e::handle::{Process, eventually};
+use e2e::handle::{HANG_TIMEOUT, Process, eventually};
 use e2e::hostile::crowd::Crowded;
-use e2e::load::{Line, now};
+use e2e::load::{Event, Line, now};
 use e2e::telemetry::Metrics;
 use e2e::topology::Node;
+use e2e::trial::Timings;
 
-use crate::ground::{Background, Turn, bounded, judge, timed, turn};
+use super::ground::{Background, Turn, judge, turn};
 
 /// A process that may not open anything any more, until this is dropped.
 struct Starved(Process);
@@ -33,8 +32,8 @@ impl Drop for Starved {
     }
 }
 
-#[test]
-fn a_proxy_without_descriptors_says_so_and_what_is_open_goes_on() {
+pub(crate) fn proxy_out_of_descriptors() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     for (daemon, node, listener) in [
         ("ztunnel-a", Node::A, "outbound"),
@@ -53,26 +52,34 @@ fn a_proxy_without_descriptors_says_so_and_what_is_open_goes_on() {
         let crowd =
             Background::<Crowded>::start(&turn, Node::A, &["crowd", &target, "--count", "30"]);
         let log = || trial.log(daemon).unwrap();
-        eventually("it says so", Duration::from_secs(20), || {
+        eventually("it says so", HANG_TIMEOUT, || {
             let log = log();
             ensure!(log.contains("out of resources"), "not yet");
             ensure!(log.contains("Too many open files"), "without the reason");
             Ok(())
         })
         .unwrap();
-        trial.load().go_on(Duration::from_secs(2));
+        let starved_since = now();
+        let answered = |events: &[Event]| {
+            let since = events.iter().filter(|event| event.at > starved_since);
+            (since.filter(|event| event.line == Line::Talk).count() >= 40).then_some(())
+        };
+        trial
+            .load()
+            .wait(HANG_TIMEOUT, "open connections go on", answered)
+            .unwrap();
         let relief = now();
         drop(starved);
         drop(crowd);
         trial
             .load()
-            .wait_for_visits(relief, 20, Duration::from_secs(30))
+            .wait_for_visits(relief, 20, HANG_TIMEOUT)
             .unwrap();
         trial
             .load()
-            .wait_for_connections(relief, Duration::from_secs(20))
+            .wait_for_connections(relief, HANG_TIMEOUT)
             .unwrap();
-        eventually("it says that it is over", Duration::from_secs(20), || {
+        eventually("it says that it is over", HANG_TIMEOUT, || {
             ensure!(log().contains("accepting again"), "not yet");
             Ok(())
         })
@@ -93,27 +100,20 @@ fn a_proxy_without_descriptors_says_so_and_what_is_open_goes_on() {
                 .len(),
             verdict.traffic.between(fault, relief).answered(Line::Visit),
         );
-        let recovery = verdict
-            .traffic
-            .recovery(relief, Duration::from_secs(1))
-            .unwrap();
-        bounded(
-            "  until new connections worked",
-            recovery,
-            Duration::from_secs(10),
-        );
+        timings.record_recovery(&verdict.traffic, relief);
     }
+    timings
 }
 
-#[test]
-fn a_control_plane_without_descriptors_says_so_and_its_clients_keep_what_they_have() {
+pub(crate) fn control_plane_out_of_descriptors() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let trial = turn.begin();
     let starved = Starved::new(&turn, "istiod-lite");
     let address = "10.77.0.10:15012";
     let crowd = Background::<Crowded>::start(&turn, Node::A, &["crowd", address, "--count", "50"]);
     let log = || trial.log("istiod-lite").unwrap();
-    eventually("it says so", Duration::from_secs(20), || {
+    eventually("it says so", HANG_TIMEOUT, || {
         ensure!(log().contains("out of resources"), "not yet");
         Ok(())
     })
@@ -121,7 +121,7 @@ fn a_control_plane_without_descriptors_says_so_and_its_clients_keep_what_they_ha
     drop(starved);
     let crowded = crowd.end();
     println!("{crowded:?}");
-    eventually("it says that it is over", Duration::from_secs(20), || {
+    eventually("it says that it is over", HANG_TIMEOUT, || {
         ensure!(log().contains("accepting again"), "not yet");
         Ok(())
     })
@@ -132,34 +132,29 @@ fn a_control_plane_without_descriptors_says_so_and_its_clients_keep_what_they_ha
     let labels = [("listener", "control plane")];
     assert!(Metrics::parse(&metrics).sum("culvert_accept_exhausted_total", &labels) > 0.0);
     turn.apply_pod("shop/late", Node::B);
-    let (ready, took) = timed(|| turn.lab.wait_ready("shop/late"));
-    ready.unwrap();
-    bounded("until a new pod runs", took, Duration::from_secs(30));
+    timings.time("pod start", || turn.lab.wait_ready("shop/late").unwrap());
     turn.remove_pod("shop/late");
     let verdict = judge("control plane without descriptors", trial);
     assert!(verdict.traffic.failures().is_empty());
+    timings
 }
 
-#[test]
-fn an_agent_without_descriptors_starts_no_pod_outside_of_the_mesh_and_all_pods_later() {
+pub(crate) fn agent_out_of_descriptors() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let trial = turn.begin();
     let starved = Starved::new(&turn, "istio-cni-node-b");
     turn.apply_pod("shop/late", Node::B);
-    eventually("it says so", Duration::from_secs(30), || {
-        let log = trial.log("istio-cni-node-b")?;
-        ensure!(log.contains("Too many open files"), "not yet");
-        let record = turn.lab.pod("shop/late")?;
-        ensure!(record.containers.is_empty(), "a container runs");
-        Ok(())
-    })
-    .unwrap();
+    trial
+        .logged("istio-cni-node-b", &["Too many open files"])
+        .unwrap();
+    trial.load().next_visits(20).unwrap();
+    turn.assert_not_started("shop/late");
     drop(starved);
-    let (ready, took) = timed(|| turn.lab.wait_ready("shop/late"));
-    ready.unwrap();
-    bounded("until the pod ran", took, Duration::from_secs(30));
+    timings.time("pod start", || turn.lab.wait_ready("shop/late").unwrap());
     turn.spoken_to("shop/late");
     turn.remove_pod("shop/late");
     let verdict = judge("agent without descriptors", trial);
     assert!(verdict.traffic.failures().is_empty());
+    timings
 }

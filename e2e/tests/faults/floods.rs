@@ -2,14 +2,13 @@
 //! A member of the mesh that sends frames without end: what breaks the protocol or the bounds is ended with a reason, what
 //! is only useless costs its sender; everybody else goes on.
 
-use std::time::Duration;
-
 use e2e::hostile::flood::Flooded;
 use e2e::hostile::forge::{Forger, Validity};
 use e2e::load::now;
 use e2e::topology::Node;
+use e2e::trial::Timings;
 
-use crate::ground::{BUSY, Background, TRAFFIC, beside, bounded, judge, timed, turn};
+use super::ground::{BUSY, Background, TRAFFIC, judge, record_p99, turn, wait_for_count};
 
 const CLIENT: &str = "spiffe://cluster.local/ns/shop/sa/client";
 
@@ -32,15 +31,16 @@ const BORNE: [&str; 5] = [
     "zero-window",
 ];
 
-#[test]
-fn a_flood_of_frames_is_ended_or_borne_and_nobody_else_notices() {
+/// `visits` connections are made before the floods, and as many again during those that are tolerated.
+pub(crate) fn frame_floods(visits: usize) -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let before = turn.holding(Node::B).unwrap();
     let memory = || turn.lab.process("ztunnel-b").unwrap().memory().unwrap();
     let memory_before = memory();
     let trial = turn.begin_with(BUSY);
     let mut phases = vec![("quiet", now())];
-    trial.load().go_on(Duration::from_secs(4));
+    trial.load().next_visits(visits).unwrap();
     let stolen = Forger::with_the_stolen_key(turn.lab.state()).unwrap();
     let member = stolen.certificate(&[CLIENT], Validity::Now).unwrap();
     let file = turn.credentials(&member);
@@ -70,7 +70,8 @@ fn a_flood_of_frames_is_ended_or_borne_and_nobody_else_notices() {
         phases.push((kind, now()));
         let arguments = arguments(kind);
         let mut arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        arguments.extend(["--seconds", "20"]);
+        // Only the flood of resets may go on to its end, see below.
+        arguments.extend(["--seconds", if kind == "reset" { "20" } else { "120" }]);
         arguments.extend(more);
         let flooded: Flooded = turn.hostile(Node::A, None, &arguments);
         println!("{kind} {more:?}: {flooded:?}");
@@ -79,11 +80,10 @@ fn a_flood_of_frames_is_ended_or_borne_and_nobody_else_notices() {
             assert_eq!(flooded.heard.reset, Some(7), "{flooded:?}");
             continue;
         }
-        let after = flooded.ended_after.unwrap_or(Duration::MAX);
-        bounded(
-            &format!("{kind}: until it was ended"),
-            after,
-            Duration::from_secs(20),
+        let after = flooded.ended_after;
+        timings.record(
+            "flood ended",
+            after.unwrap_or_else(|| panic!("{kind} was not ended")),
         );
         // Whoever is not deaf is told by name what it did.
         if more.is_empty() {
@@ -99,38 +99,38 @@ fn a_flood_of_frames_is_ended_or_borne_and_nobody_else_notices() {
             })
             .unwrap();
         println!("  {entry}");
-        assert!(broken() > counted, "{kind} is not counted");
+        wait_for_count(kind, counted + 1.0, broken);
     }
     phases.push(("what is borne", now()));
-    let floods: Vec<(&str, Background<Flooded>)> = BORNE
+    let mut floods: Vec<(&str, Background<Flooded>)> = BORNE
         .into_iter()
         .map(|kind| {
             let arguments = arguments(kind);
             let mut arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-            arguments.extend(["--seconds", "4"]);
+            arguments.push("--until-input-ends");
             (kind, Background::start(&turn, Node::A, &arguments))
         })
         .collect();
+    for (kind, flood) in &mut floods {
+        assert_eq!(flood.next_line(), "flooding", "{kind}");
+    }
+    trial.load().next_visits(visits).unwrap();
     for (kind, flood) in floods {
         let flooded = flood.end();
         println!("{kind}: {flooded:?}");
         assert!(flooded.sent > 10_000, "{kind}: {flooded:?}");
     }
     let end = now();
-    let ((), took) = timed(|| turn.until_released(Node::B, before, TRAFFIC));
-    bounded(
-        "until nothing was left of them",
-        took,
-        Duration::from_secs(30),
-    );
+    timings.time("released", || turn.until_released(Node::B, before, TRAFFIC));
     let verdict = judge("floods", trial);
     assert!(
         verdict.traffic.failures().is_empty(),
         "{:?}",
         verdict.traffic.failures()
     );
-    beside(&verdict, &phases, end, Duration::from_millis(500));
+    record_p99(&mut timings, &verdict, &phases, end);
     let grown = memory().saturating_sub(memory_before);
     println!("  memory grown by {} KiB", grown >> 10);
     assert!(grown < 64 << 20, "{grown} bytes more than before");
+    timings
 }

@@ -1,23 +1,32 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the tests stand on: the lab, whose turn it is, and the usual traffic.
 
+// With paths, as the timing benchmark includes this file by its path.
+#[path = "ground/holding.rs"]
 mod holding;
+#[path = "ground/hostile.rs"]
 mod hostile;
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use e2e::handle::{Lab, Shared, eventually};
+use e2e::access_log::Entry;
+use e2e::handle::{HANG_TIMEOUT, Lab, Shared, eventually, ztunnels_with};
 use e2e::load::{Line, Volume};
 use e2e::topology::{Node, PodName};
-use e2e::trial::{Course, Trial, Verdict};
+use e2e::trial::{Course, Timings, Trial, Verdict};
 
 pub(crate) use self::holding::until_let_go;
 pub(crate) use self::hostile::Background;
 
-static SHARED: Shared = Shared::new("faults", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: Shared = Shared::changed("faults", env!("CARGO_BIN_EXE_e2e"), || {
+    // Tests wait until connections give up on a control plane that is gone.
+    ztunnels_with(&[
+        ("NEW_POD_WAIT_TIMEOUT", "500ms"),
+        ("WORKLOAD_WAIT_TIMEOUT", "500ms"),
+    ])
+});
 static TURN: Mutex<()> = Mutex::new(());
 
 /// The lab, for one test at a time, all its daemons running.
@@ -41,7 +50,7 @@ pub(crate) fn turn() -> Turn {
 impl Turn {
     /// Waits until the control plane answers and every pod is ready.
     pub(crate) fn all_ready(&self) {
-        eventually("everything is ready", Duration::from_secs(60), || {
+        eventually("everything is ready", HANG_TIMEOUT, || {
             let status = self.lab.must(&["status", "--output", "json"])?;
             let status: e2e::status::Status = serde_json::from_str(&status)?;
             let daemon = status.daemons.iter().find(|daemon| !daemon.healthy);
@@ -51,6 +60,7 @@ impl Turn {
             Ok(())
         })
         .unwrap();
+        self.lab.wait_for_ready_pods().unwrap();
     }
 
     pub(crate) fn echo(&self, pod: &str) -> SocketAddr {
@@ -78,46 +88,44 @@ impl Turn {
 
     /// Waits until the client's connections to a pod go through the mesh, and work.
     pub(crate) fn spoken_to(&self, pod: &str) {
+        self.lab.wait_for_mesh_member(pod).unwrap();
         let echo = self.echo(pod);
-        eventually(
-            &format!("{pod} is spoken to"),
-            Duration::from_secs(20),
-            || {
-                let report = self
-                    .lab
-                    .traffic("shop/client", &["echo", &echo.to_string()])?;
-                ensure!(report.is_done(), "{report:?}");
-                let entries = self.lab.access_log(Node::A)?;
-                let of_it = entries
-                    .iter()
-                    .rev()
-                    .find(|entry| entry.source() == report.local);
-                ensure!(
-                    of_it.is_some_and(|entry| entry.field("dst.hbone_addr").is_some()),
-                    "not through a tunnel: {of_it:?}"
-                );
-                Ok(())
-            },
-        )
+        eventually(&format!("{pod} is spoken to"), HANG_TIMEOUT, || {
+            let report = self
+                .lab
+                .traffic("shop/client", &["echo", &echo.to_string()])?;
+            ensure!(report.is_done(), "{report:?}");
+            let of_it = |entry: &Entry| !entry.is_inbound() && entry.source() == report.local;
+            let entry = self.lab.access_entry(Node::A, "the connection", of_it)?;
+            assert!(
+                entry.field("dst.hbone_addr").is_some(),
+                "no tunnel: {entry}"
+            );
+            Ok(())
+        })
         .unwrap();
     }
 
     /// Removes a pod and waits until nothing is left of it.
     pub(crate) fn remove_pod(&self, name: &str) {
         self.lab.delete("pod", name).unwrap();
-        self.wait_until_gone(name);
+        self.lab.wait_gone(name).unwrap();
     }
 
-    pub(crate) fn wait_until_gone(&self, name: &str) {
-        let name: PodName = name.parse().unwrap();
-        eventually("the pod is gone", Duration::from_secs(30), || {
-            ensure!(
-                !self.lab.state().pod_record(&name).exists(),
-                "it still has a record"
-            );
+    /// Waits until the runtime reports that CNI has refused a pod.
+    pub(crate) fn wait_for_cni_refusal(&self, pod: &str) {
+        eventually("CNI refuses", HANG_TIMEOUT, || {
+            let message = self.lab.pod(pod)?.message.unwrap_or_default();
+            ensure!(message.contains("not ready for the mesh"), "{message}");
             Ok(())
         })
         .unwrap();
+    }
+
+    /// No container of the pod has been started.
+    pub(crate) fn assert_not_started(&self, pod: &str) {
+        let record = self.lab.pod(pod).unwrap();
+        assert!(record.containers.is_empty(), "a container runs: {record:?}");
     }
 }
 
@@ -162,12 +170,6 @@ pub(crate) fn judge(name: &str, trial: Trial<'_>) -> Verdict {
     verdict
 }
 
-/// Says how long something took, and holds it against its bound.
-pub(crate) fn bounded(what: &str, took: Duration, bound: Duration) {
-    println!("{what}: {took:?} (bound {bound:?})");
-    assert!(took <= bound, "{what} took {took:?}, more than {bound:?}");
-}
-
 /// Connections that the usual traffic has open at a time, its tunnels included, at most.
 pub(crate) const TRAFFIC: usize = 40;
 
@@ -177,27 +179,33 @@ pub(crate) const BUSY: Volume = Volume {
     ..Volume::USUAL
 };
 
-/// Holds new connections beside a fault against those of the quiet time before it, the first of the phases: 99 of 100
-/// may take three times as long, which is their share of a processor that as many others are busy on, or as long as a
-/// user bears. `phases` are named by when they began.
-pub(crate) fn beside(verdict: &Verdict, phases: &[(&str, u64)], end: u64, borne: Duration) {
+/// Records the p99 of new connections before a fault, which is the first of the phases, and during the others. `phases`
+/// are named by when they began.
+pub(crate) fn record_p99(
+    timings: &mut Timings,
+    verdict: &Verdict,
+    phases: &[(&str, u64)],
+    end: u64,
+) {
+    let during = |begun, end| verdict.traffic.between(begun, end).latency(Line::Visit);
     let ends = phases.iter().skip(1).map(|(_, begun)| *begun).chain([end]);
     for ((name, begun), end) in phases.iter().zip(ends) {
-        let visits = verdict.traffic.between(*begun, end).latency(Line::Visit);
-        if let Some(visits) = visits {
+        if let Some(visits) = during(*begun, end) {
             println!("  {name}: {visits}");
         }
     }
-    let during = |begun, end| {
-        let visits = verdict.traffic.between(begun, end).latency(Line::Visit);
-        visits.expect("no new connection").p99
-    };
+    let p99 = |begun, end| during(begun, end).expect("no new connection").p99;
     let fault = phases[1].1;
-    let bound = (during(phases[0].1, fault) * 3).max(borne);
-    bounded("  p99 of new connections", during(fault, end), bound);
+    timings.record("quiet p99", p99(phases[0].1, fault));
+    timings.record("p99", p99(fault, end));
 }
 
-pub(crate) fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
-    let started = Instant::now();
-    (work(), started.elapsed())
+/// Waits until a counter has reached `least`, and returns it: a daemon may count after it has answered or logged.
+pub(crate) fn wait_for_count(what: &str, least: f64, count: impl Fn() -> f64) -> f64 {
+    eventually(&format!("{what} is counted"), HANG_TIMEOUT, || {
+        let now = count();
+        ensure!(now >= least, "{now} of {least}");
+        Ok(now)
+    })
+    .unwrap()
 }

@@ -7,17 +7,16 @@ use std::io::{Read as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::ensure;
 use capture::seqpacket::{SeqPacket, SeqPacketListener};
-use e2e::handle::eventually;
+use e2e::handle::HANG_TIMEOUT;
 use e2e::hostile::crowd::Crowded;
 use e2e::hostile::grpc::Answered;
 use e2e::telemetry::Metrics;
 use e2e::topology::Node;
+use e2e::trial::Timings;
 
-use crate::ground::{Background, Turn, bounded, judge, timed, turn, until_let_go};
+use super::ground::{Background, Turn, judge, turn, until_let_go, wait_for_count};
 
 /// What a metric of a daemon's page adds up to.
 fn counted(turn: &Turn, place: &str, address: &str, name: &str, labels: &[(&str, &str)]) -> f64 {
@@ -37,18 +36,16 @@ fn in_runtime<T>(work: impl Future<Output = T>) -> T {
     runtime.block_on(work)
 }
 
-/// How a new pod fares: it runs in time, and is spoken to through the mesh.
-fn a_pod_starts(turn: &Turn) {
+/// How a new pod fares: it runs, and is spoken to through the mesh.
+fn a_pod_starts(turn: &Turn, timings: &mut Timings) {
     turn.apply_pod("shop/late", Node::B);
-    let (ready, took) = timed(|| turn.lab.wait_ready("shop/late"));
-    ready.unwrap();
-    bounded("  until a new pod ran", took, Duration::from_secs(30));
+    timings.time("pod start", || turn.lab.wait_ready("shop/late").unwrap());
     turn.spoken_to("shop/late");
     turn.remove_pod("shop/late");
 }
 
-#[test]
-fn ztunnels_that_talk_nonsense_to_the_agent_are_dropped_and_pods_start_beside_them() {
+pub(crate) fn bad_ztunnels() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let trial = turn.begin();
     let agent = turn.lab.process("istio-cni-node-b").unwrap();
@@ -67,7 +64,7 @@ fn ztunnels_that_talk_nonsense_to_the_agent_are_dropped_and_pods_start_beside_th
         ] {
             let socket = SeqPacket::connect(&path).unwrap();
             socket.send_with(&bytes, &fds).await.unwrap();
-            let patience = Duration::from_secs(20);
+            let patience = HANG_TIMEOUT;
             let packet = tokio::time::timeout(patience, socket.recv(4096))
                 .await
                 .unwrap();
@@ -83,33 +80,28 @@ fn ztunnels_that_talk_nonsense_to_the_agent_are_dropped_and_pods_start_beside_th
         liar.send(&[0x08, 0x01], None).await.unwrap();
         liar.send(&[0xff; 30], None).await.unwrap();
         let dropped = async { while liar.recv(4096).await.is_ok_and(|packet| !packet.is_end()) {} };
-        tokio::time::timeout(Duration::from_secs(20), dropped)
-            .await
-            .unwrap();
+        tokio::time::timeout(HANG_TIMEOUT, dropped).await.unwrap();
         // As many as there may be, none of them with a word to say, while a pod starts.
         let _silent: Vec<_> = (0..8).map(|_| SeqPacket::connect(&path).unwrap()).collect();
-        a_pod_starts(&turn);
+        a_pod_starts(&turn, &mut timings);
     });
-    let log = trial.log("istio-cni-node-b").unwrap();
     for reason in ["hello: ", "answer: "] {
-        let line = log
-            .lines()
-            .find(|line| line.contains("ztunnel connection dropped") && line.contains(reason));
-        println!("{}", line.unwrap_or_else(|| panic!("no word of {reason}")));
+        let line = trial.logged("istio-cni-node-b", &["ztunnel connection dropped", reason]);
+        println!("{}", line.unwrap());
     }
-    let dropped = agent_counted(&turn, "redirect_ztunnel_dropped_total", &[]) - before;
-    assert!(dropped >= 5.0, "{dropped} are counted");
+    wait_for_count("each dropped connection", before + 5.0, || {
+        agent_counted(&turn, "redirect_ztunnel_dropped_total", &[])
+    });
     until_let_go(&agent, held + 2);
     let verdict = judge("nonsense to the agent", trial);
     assert!(verdict.traffic.failures().is_empty());
+    timings
 }
 
 /// Says something to the plugin's socket and returns the whole answer.
 fn say(path: &Path, bytes: &[u8]) -> String {
     let mut socket = UnixStream::connect(path).unwrap();
-    socket
-        .set_read_timeout(Some(Duration::from_secs(20)))
-        .unwrap();
+    socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     // What is refused early is not read to its end.
     let _refused_early = socket.write_all(bytes);
     let mut answer = Vec::new();
@@ -133,8 +125,8 @@ fn post(path: &str, body: &str) -> Vec<u8> {
     .into_bytes()
 }
 
-#[test]
-fn plugins_that_talk_nonsense_to_the_agent_are_refused_and_pods_start_beside_them() {
+pub(crate) fn bad_plugins() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let trial = turn.begin();
     let agent = turn.lab.process("istio-cni-node-b").unwrap();
@@ -205,22 +197,22 @@ fn plugins_that_talk_nonsense_to_the_agent_are_refused_and_pods_start_beside_the
         assert!(first.contains(status), "{what}: {answer}");
         assert!(!first.contains(" 200 "), "{what}: {answer}");
         if let (Some(word), Some(before)) = (word, before) {
-            assert_eq!(refused(word) - before, 1.0, "{what} as {word}");
+            let counted = wait_for_count(what, before + 1.0, || refused(word));
+            assert_eq!(counted - before, 1.0, "{what} as {word}");
         }
     }
     // Many who say nothing keep nobody out.
     let silent: Vec<_> = (0..200)
         .map(|_| UnixStream::connect(&path).unwrap())
         .collect();
-    a_pod_starts(&turn);
+    a_pod_starts(&turn, &mut timings);
     drop(silent);
-    let log = trial.log("istio-cni-node-b").unwrap();
     for reason in [
         "reading the body",
         "nothing is at POST /no/such/place",
         "/no/such/netns",
     ] {
-        assert!(log.contains(reason), "no word of {reason}");
+        trial.logged("istio-cni-node-b", &[reason]).unwrap();
     }
     // What was said of web-b and vault changed nothing.
     for pod in ["shop/web-b", "shop/vault"] {
@@ -229,10 +221,11 @@ fn plugins_that_talk_nonsense_to_the_agent_are_refused_and_pods_start_beside_the
     until_let_go(&agent, held + 2);
     let verdict = judge("nonsense of plugins", trial);
     assert!(verdict.traffic.failures().is_empty());
+    timings
 }
 
-#[test]
-fn an_agent_that_talks_nonsense_costs_the_proxy_nothing_but_news() {
+pub(crate) fn bad_agent() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let trial = turn.begin();
     let proxy = turn.lab.process("ztunnel-b").unwrap();
@@ -257,7 +250,7 @@ fn an_agent_that_talks_nonsense_costs_the_proxy_nothing_but_news() {
         let nothing: Vec<std::os::fd::BorrowedFd<'_>> = vec![];
         let one = vec![null.as_fd()];
         let two = vec![null.as_fd(), other.as_fd()];
-        let patience = Duration::from_secs(30);
+        let patience = HANG_TIMEOUT;
         for (what, bytes, fds) in [
             ("no message", vec![0xff; 40], &nothing),
             ("one that is too long", vec![0x0a; 9000], &nothing),
@@ -284,11 +277,11 @@ fn an_agent_that_talks_nonsense_costs_the_proxy_nothing_but_news() {
     for (word, before) in ["unreadable", "protocol", "pod"].into_iter().zip(before) {
         println!("{word}: {}", refused(word) - before);
     }
-    assert!(refused("unreadable") - before[0] >= 3.0);
-    assert!(refused("pod") - before[2] >= 3.0);
+    wait_for_count("unreadable", before[0] + 3.0, || refused("unreadable"));
+    wait_for_count("pod", before[2] + 3.0, || refused("pod"));
     turn.lab.let_start("istio-cni-node-b").unwrap();
     turn.all_ready();
-    a_pod_starts(&turn);
+    a_pod_starts(&turn, &mut timings);
     until_let_go(&proxy, held + 40);
     let verdict = judge("nonsense of an agent", trial);
     assert!(
@@ -296,10 +289,11 @@ fn an_agent_that_talks_nonsense_costs_the_proxy_nothing_but_news() {
         "{:?}",
         verdict.traffic.failures()
     );
+    timings
 }
 
-#[test]
-fn clients_that_talk_nonsense_to_the_control_plane_are_refused_and_it_goes_on() {
+pub(crate) fn bad_xds_clients() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let trial = turn.begin();
     let process = turn.lab.process("istiod-lite").unwrap();
@@ -366,16 +360,10 @@ fn clients_that_talk_nonsense_to_the_control_plane_are_refused_and_it_goes_on() 
         assert!(said.contains(text), "{what}: {said}");
         assert_eq!(answered.messages, 0, "{what}");
     }
-    assert!(
-        refused("malformed") - before >= 2.0,
-        "malformed ones are not counted"
-    );
-    let log = trial.log("istiod-lite").unwrap();
+    wait_for_count("malformed", before + 2.0, || refused("malformed"));
     for word in ["can't be read", "no node id"] {
-        let line = log
-            .lines()
-            .find(|line| line.contains("discovery stream refused") && line.contains(word));
-        println!("{}", line.unwrap_or_else(|| panic!("no word of {word}")));
+        let line = trial.logged("istiod-lite", &["discovery stream refused", word]);
+        println!("{}", line.unwrap());
     }
     // And those who do not even speak TLS.
     let address = "10.77.0.10:15012";
@@ -391,41 +379,26 @@ fn clients_that_talk_nonsense_to_the_control_plane_are_refused_and_it_goes_on() 
     let failed = failures();
     let arguments = ["crowd", address, "--count", "200", "--manner", "garbage"];
     let crowd = Background::<Crowded>::start(&turn, Node::A, &arguments);
-    eventually("they are refused", Duration::from_secs(20), || {
-        let now = failures() - failed;
-        ensure!(now >= 200.0, "{now} are counted");
-        Ok(())
-    })
-    .unwrap();
+    wait_for_count("garbage", failed + 200.0, failures);
     // More than may be in their handshake, who say nothing and come again.
     let arguments = ["crowd", address, "--count", "600", "--again"];
     let silent = Background::<Crowded>::start(&turn, Node::A, &arguments);
-    a_pod_starts(&turn);
-    eventually("the silent make room", Duration::from_secs(20), || {
-        let now = failures() - failed;
-        ensure!(now >= 544.0, "{now} are counted");
-        Ok(())
-    })
-    .unwrap();
+    a_pod_starts(&turn, &mut timings);
+    wait_for_count("each eviction", failed + 544.0, failures);
     let crowded = crowd.end();
     println!("{crowded:?}");
     assert_eq!(crowded.sent_away, 200, "{crowded:?}");
     let silent = silent.end();
     println!("silent: {silent:?}");
     assert!(silent.sent_away >= 344, "{silent:?}");
-    let log = trial.log("istiod-lite").unwrap();
-    let made_room = |line: &str| line.contains("it made room for another");
-    assert!(log.lines().any(made_room), "no word of whoever made room");
-    assert!(
-        trial
-            .log("istiod-lite")
-            .unwrap()
-            .contains("TLS handshake failed")
-    );
+    for words in ["it made room for another", "TLS handshake failed"] {
+        trial.logged("istiod-lite", &[words]).unwrap();
+    }
     until_let_go(&process, held + 4);
     let grown = process.memory().unwrap().saturating_sub(memory);
     println!("memory grown by {} KiB", grown >> 10);
     assert!(grown < 64 << 20, "{grown} bytes more than before");
     let verdict = judge("nonsense to the control plane", trial);
     assert!(verdict.traffic.failures().is_empty());
+    timings
 }

@@ -4,19 +4,18 @@
 
 use std::io::{BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
-use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::hostile::forge::{Forger, Validity};
 use e2e::hostile::mimic::{Act, Count, Done};
-use e2e::load::{Line, What, now};
+use e2e::load::now;
 use e2e::topology::{CONTROL_PLANE_NAME, CONTROL_PLANE_PORT, Node};
-use e2e::trial::Trial;
+use e2e::trial::{Timings, Trial};
 use proto::ADDRESS_TYPE_URL;
 use serde::de::DeserializeOwned;
 
-use crate::ground::{Turn, bounded, judge, turn};
+use super::ground::{Turn, judge, turn, wait_for_count};
 
 /// It, at work in the real one's place; its clients are the two proxies.
 struct Mimicry {
@@ -27,7 +26,7 @@ struct Mimicry {
 }
 
 impl Mimicry {
-    fn take_the_place(turn: &Turn) -> Self {
+    fn take_the_place(turn: &Turn, timings: &mut Timings) -> Self {
         let forger = Forger::with_the_stolen_key(turn.lab.state()).unwrap();
         let shown = forger.certificate(&[CONTROL_PLANE_NAME], Validity::Now);
         let shown = turn.credentials(&shown.unwrap());
@@ -51,11 +50,7 @@ impl Mimicry {
             learnt,
         };
         let here = mimicry.perform(Act::Wait);
-        bounded(
-            "until both proxies came",
-            here.took,
-            Duration::from_secs(20),
-        );
+        timings.record("connect", here.took);
         assert_eq!(here.back, 2, "{here:?}");
         mimicry
     }
@@ -91,7 +86,7 @@ fn line<T: DeserializeOwned>(from: &mut impl std::io::BufRead) -> T {
 
 /// Waits for a line of the proxy's log, which is written a moment later.
 fn logged(trial: &Trial<'_>, is_it: &dyn Fn(&str) -> bool) {
-    eventually("it is told", Duration::from_secs(5), || {
+    eventually("it is told", HANG_TIMEOUT, || {
         let log = trial.log("ztunnel-b")?;
         ensure!(log.lines().any(is_it), "no such line");
         Ok(())
@@ -135,8 +130,8 @@ const REFUSED: [(Act, &[&str]); 7] = [
 /// Are of no use, and cost nobody anything.
 const BORNE: [Act; 4] = [Act::Huge, Act::Versions, Act::Endless, Act::RemoveUnknown];
 
-#[test]
-fn a_control_plane_that_talks_nonsense_is_refused_by_name_and_what_was_believed_goes_on() {
+pub(crate) fn bad_control_plane() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let trial = turn.begin();
     let process = turn.lab.process("ztunnel-b").unwrap();
@@ -144,18 +139,16 @@ fn a_control_plane_that_talks_nonsense_is_refused_by_name_and_what_was_believed_
     let counted =
         |name: &str, labels: &[(&str, &str)]| turn.lab.metrics(Node::B).unwrap().sum(name, labels);
     let refusals = || counted("culvert_xds_resources_refused_total", &[]);
-    let mut mimicry = Mimicry::take_the_place(&turn);
+    let mut mimicry = Mimicry::take_the_place(&turn, &mut timings);
 
     for (act, word) in ENDS {
         let ended = counted("istio_xds_connection_terminations_total", &[]);
         let done = mimicry.perform(act);
         assert_eq!((done.clients, done.back), (2, 2), "{act}: {done:?}");
-        bounded(
-            &format!("{act}: until they were back"),
-            done.took,
-            Duration::from_secs(10),
-        );
-        assert!(counted("istio_xds_connection_terminations_total", &[]) > ended);
+        timings.record("reconnect", done.took);
+        wait_for_count("the end of the stream", ended + 1.0, || {
+            counted("istio_xds_connection_terminations_total", &[])
+        });
         logged(&trial, &|line| {
             line.contains("xDS stream ended") && line.contains(word)
         });
@@ -174,7 +167,7 @@ fn a_control_plane_that_talks_nonsense_is_refused_by_name_and_what_was_believed_
         {
             assert!(reason.contains(word), "{act}: no {word} in {reason}");
         }
-        assert!(refusals() > before, "{act} is not counted");
+        wait_for_count(&act.to_string(), before + 1.0, refusals);
         let word = words[0].split(": ").next().unwrap();
         logged(&trial, &|line| {
             line.contains(word) && (line.contains("refused") || line.contains("not subscribed"))
@@ -196,11 +189,7 @@ fn a_control_plane_that_talks_nonsense_is_refused_by_name_and_what_was_believed_
     for act in BORNE {
         let done = mimicry.perform(act);
         assert_eq!(done.accepted, 2 * done.messages, "{act}: {done:?}");
-        bounded(
-            &format!("{act}: until it was borne"),
-            done.took,
-            Duration::from_secs(15),
-        );
+        timings.record("push accepted", done.took);
     }
     let before = trial.log("ztunnel-b").unwrap().len();
     let done = mimicry.perform(Act::Obstinacy);
@@ -221,24 +210,12 @@ fn a_control_plane_that_talks_nonsense_is_refused_by_name_and_what_was_believed_
     assert!(so_far.failures().is_empty(), "{:?}", so_far.failures());
 
     // What it takes back is gone, for it might mean it; whoever is not known any more is refused.
-    let removed = now();
+
     let done = mimicry.perform(Act::RemoveAll);
     assert_eq!(done.accepted, 4, "{done:?}");
-    trial
-        .load()
-        .wait(
-            Duration::from_secs(20),
-            "new connections are refused",
-            |events| {
-                let refused = events.iter().filter(|event| {
-                    event.at > removed
-                        && event.line == Line::Visit
-                        && matches!(event.what, What::Refused { .. })
-                });
-                (refused.count() >= 10).then_some(())
-            },
-        )
-        .unwrap();
+    // Both proxies have acknowledged the removal.
+    let succeeded = trial.load().next_visits(10).unwrap();
+    assert_eq!(succeeded, 0, "every new connection is refused");
     let entry = turn
         .lab
         .access_entry(Node::A, "why", |entry| {
@@ -255,14 +232,10 @@ fn a_control_plane_that_talks_nonsense_is_refused_by_name_and_what_was_believed_
     turn.lab.let_start("istiod-lite").unwrap();
     trial
         .load()
-        .wait_for_visits(back, 20, Duration::from_secs(60))
+        .wait_for_visits(back, 20, HANG_TIMEOUT)
         .unwrap();
     turn.all_ready();
     let verdict = judge("a mad control plane", trial);
-    let recovery = verdict.traffic.recovery(back, Duration::from_secs(1));
-    bounded(
-        "from the true one's start until new connections worked",
-        recovery.unwrap(),
-        Duration::from_secs(20),
-    );
+    timings.record_recovery(&verdict.traffic, back);
+    timings
 }

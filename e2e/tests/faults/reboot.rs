@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::load::now;
 use e2e::topology::Node;
-use e2e::trial::{Course, Trial};
+use e2e::trial::{Course, Timings, Trial};
 
-use crate::ground::{bounded, judge, timed, turn};
+use super::ground::{judge, turn};
 
 /// Speaks from its first moment, and never stops.
 fn caller(target: std::net::SocketAddr, marker: &str) -> String {
@@ -35,8 +35,8 @@ spec:
     )
 }
 
-#[test]
-fn no_pod_of_a_node_that_comes_back_runs_outside_of_the_mesh() {
+pub(crate) fn node_reboot() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let lab = turn.lab;
     // By the service, as the pods come back with other addresses.
@@ -55,7 +55,7 @@ fn no_pod_of_a_node_that_comes_back_runs_outside_of_the_mesh() {
     // Before it runs for the first time it has no log.
     let log = || lab.log("shop/caller").unwrap_or_default();
     let answers = || log().matches("answered").count();
-    eventually("the caller is answered", Duration::from_secs(20), || {
+    eventually("the caller is answered", HANG_TIMEOUT, || {
         ensure!(answers() > 5, "not yet");
         Ok(())
     })
@@ -63,62 +63,33 @@ fn no_pod_of_a_node_that_comes_back_runs_outside_of_the_mesh() {
 
     // The agent is the last to come, and everybody else is there before it.
     std::fs::write(lab.state().held_down("istio-system_istio-cni-node-b"), []).unwrap();
-    let fault = now();
+
     lab.reboot(Node::B).unwrap();
-    let waiting = eventually("CNI refuses", Duration::from_secs(20), || {
-        let record = lab.pod("shop/caller")?;
-        ensure!(record.containers.is_empty(), "the caller runs: {record:?}");
-        let message = record.message.unwrap_or_default();
-        ensure!(message.contains("not ready for the mesh"), "{message}");
-        Ok(message)
-    })
-    .unwrap();
-    println!("meanwhile: {waiting}");
-    trial.load().go_on(Duration::from_secs(1));
+    turn.wait_for_cni_refusal("shop/caller");
+    trial.load().next_visits(20).unwrap();
+    turn.assert_not_started("shop/caller");
     let before = answers();
     lab.let_start("istio-cni-node-b").unwrap();
     let last = now();
-    let (back, took) = timed(|| {
-        eventually(
-            "the caller is answered again",
-            Duration::from_secs(40),
-            || {
-                ensure!(answers() > before + 5, "not yet");
-                Ok(())
-            },
-        )
+    let back = timings.time("first answer", || {
+        eventually("the caller is answered again", HANG_TIMEOUT, || {
+            ensure!(answers() > before + 5, "not yet");
+            Ok(())
+        })
     });
     back.unwrap();
-    bounded(
-        "from the agent's start until a pod of the node was answered",
-        took,
-        Duration::from_secs(25),
-    );
+
     turn.all_ready();
     trial
         .load()
-        .wait_for_visits(last, 20, Duration::from_secs(40))
+        .wait_for_visits(last, 20, HANG_TIMEOUT)
         .unwrap();
     trial
         .load()
-        .wait_for_connections(last, Duration::from_secs(40))
+        .wait_for_connections(last, HANG_TIMEOUT)
         .unwrap();
     let verdict = judge("node rebooted", trial);
-    println!(
-        "  new connections to the service worked again {:?} after the loss of power",
-        verdict
-            .traffic
-            .recovery(fault, Duration::from_secs(1))
-            .unwrap()
-    );
-    let recovery = verdict
-        .traffic
-        .recovery(last, Duration::from_secs(1))
-        .unwrap();
-    bounded(
-        "  from the agent's start until all new connections worked",
-        recovery,
-        Duration::from_secs(25),
-    );
+    timings.record_recovery(&verdict.traffic, last);
     turn.remove_pod("shop/caller");
+    timings
 }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::hostile::crowd::Crowded;
 use e2e::hostile::forge::{Forger, Validity};
 use e2e::hostile::http2::Heard;
@@ -13,8 +13,9 @@ use e2e::hostile::shake::Shaken;
 use e2e::hostile::stray::Strayed;
 use e2e::load::now;
 use e2e::topology::Node;
+use e2e::trial::Timings;
 
-use crate::ground::{BUSY, Background, TRAFFIC, Turn, beside, bounded, judge, timed, turn};
+use super::ground::{BUSY, Background, TRAFFIC, Turn, judge, record_p99, turn, wait_for_count};
 
 /// Somebody whom the mesh knows and lets in.
 const CLIENT: &str = "spiffe://cluster.local/ns/shop/sa/client";
@@ -37,8 +38,8 @@ fn handshakes_refused(turn: &Turn, word: &str) -> f64 {
     metrics.sum("culvert_handshakes_refused_total", &[("reason", word)])
 }
 
-#[test]
-fn whoever_is_not_of_the_mesh_is_refused_at_once_in_words_and_counted() {
+pub(crate) fn bad_handshakes() -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let trial = turn.begin();
     let stolen = Forger::with_the_stolen_key(turn.lab.state()).unwrap();
@@ -137,11 +138,7 @@ fn whoever_is_not_of_the_mesh_is_refused_at_once_in_words_and_counted() {
         assert!(!shaken.admitted, "{who}");
         let refusal = shaken.refusal.unwrap_or_default();
         assert!(refusal.contains(told), "{who} was told: {refusal}");
-        bounded(
-            &format!("{who}: until told"),
-            shaken.took,
-            Duration::from_secs(5),
-        );
+        timings.record("refusal", shaken.took);
         let entry = turn
             .lab
             .access_entry(Node::B, who, |entry| {
@@ -151,12 +148,10 @@ fn whoever_is_not_of_the_mesh_is_refused_at_once_in_words_and_counted() {
             })
             .unwrap();
         println!("  {entry}");
-        let counted = handshakes_refused(&turn, word) - before;
+        let counted =
+            wait_for_count(who, before + 1.0, || handshakes_refused(&turn, word)) - before;
         assert_eq!(counted, 1.0, "{who} as {word}");
-        assert!(
-            turn.refusals(Node::B).contains(text),
-            "{who} in the admin view"
-        );
+        turn.wait_for_refusal(Node::B, text);
     }
     // The same certificate without any of this is let in: it was not refused for something else.
     let good = signed(&[CLIENT], Validity::Now);
@@ -164,10 +159,10 @@ fn whoever_is_not_of_the_mesh_is_refused_at_once_in_words_and_counted() {
     assert!(shaken.admitted, "{shaken:?}");
     let verdict = judge("strangers", trial);
     assert!(verdict.traffic.failures().is_empty());
+    timings
 }
 
-#[test]
-fn a_member_that_asks_for_what_is_not_served_is_refused_and_its_tunnel_is_all_it_costs() {
+pub(crate) fn bad_requests() {
     let turn = turn();
     let trial = turn.begin();
     let stolen = Forger::with_the_stolen_key(turn.lab.state()).unwrap();
@@ -231,19 +226,14 @@ fn a_member_that_asks_for_what_is_not_served_is_refused_and_its_tunnel_is_all_it
         );
         println!("{arguments:?}: {heard:?}");
         assert!(answered(&heard), "{arguments:?}: {heard:?}");
-        eventually("it is counted and told", Duration::from_secs(10), || {
-            ensure!(failed(flag) > before, "{flag} is still {before}");
-            ensure!(turn.refusals(Node::B).contains(text), "{text} is not told");
-            Ok(())
-        })
-        .unwrap_or_else(|error| panic!("{arguments:?}: {error:#}"));
+        wait_for_count(flag, before + 1.0, || failed(flag));
+        turn.wait_for_refusal(Node::B, text);
     }
     let verdict = judge("what is not served", trial);
     assert!(verdict.traffic.failures().is_empty());
 }
 
-#[test]
-fn what_arrives_in_plain_text_for_somebody_else_is_refused_with_a_reason() {
+pub(crate) fn misrouted_plaintext() {
     let turn = turn();
     let trial = turn.begin();
     let pod = turn.echo("shop/web-b").ip().to_string();
@@ -268,11 +258,8 @@ fn what_arrives_in_plain_text_for_somebody_else_is_refused_with_a_reason() {
             })
             .unwrap();
         println!("  {entry}");
-        assert!(refused() > before, "{to} is not counted");
-        assert!(
-            turn.refusals(Node::B).contains(&to),
-            "{to} in the admin view"
-        );
+        wait_for_count(&to, before + 1.0, refused);
+        turn.wait_for_refusal(Node::B, &to);
     }
     let verdict = judge("somebody else's", trial);
     assert!(verdict.traffic.failures().is_empty());
@@ -281,15 +268,16 @@ fn what_arrives_in_plain_text_for_somebody_else_is_refused_with_a_reason() {
 /// More than a pod may have in their handshake.
 const CROWD: u32 = 1500;
 
-#[test]
-fn a_crowd_that_never_speaks_keeps_nobody_out_and_leaves_nothing_behind() {
+/// `visits` connections are made before the flood.
+pub(crate) fn handshake_flood(visits: usize) -> Timings {
+    let mut timings = Timings::default();
     let turn = turn();
     let before = turn.holding(Node::B).unwrap();
     let memory = || turn.lab.process("ztunnel-b").unwrap().memory().unwrap();
     let memory_before = memory();
     let trial = turn.begin_with(BUSY);
     let quiet = now();
-    trial.load().go_on(Duration::from_secs(4));
+    trial.load().next_visits(visits).unwrap();
     let phases = [("quiet", quiet), ("crowds", now())];
     let target = turn.tunnel("shop/web-b");
     let crowd = |target: &str, count: u32, more: &[&str]| {
@@ -309,7 +297,7 @@ fn a_crowd_that_never_speaks_keeps_nobody_out_and_leaves_nothing_behind() {
     let ledger = turn.tunnel("strict/ledger");
     let dribbling = crowd(&ledger, 50, &["--manner", "dribbling"]);
     let babbling = crowd(&turn.tunnel("shop/vault"), 200, &["--manner", "garbage"]);
-    eventually("the pod is full of them", Duration::from_secs(30), || {
+    eventually("the pod is full of them", HANG_TIMEOUT, || {
         ensure!(
             refused("half_open_tunnels") > 0.0,
             "nobody had to leave yet"
@@ -331,7 +319,7 @@ fn a_crowd_that_never_speaks_keeps_nobody_out_and_leaves_nothing_behind() {
                 .is_some_and(|error| error.contains("MAX_HALF_OPEN_TUNNELS_PER_POD"))
         })
         .unwrap();
-    eventually("the slow ones are cut", Duration::from_secs(40), || {
+    eventually("the slow ones are cut", HANG_TIMEOUT, || {
         let cut = handshakes_refused(&turn, "timeout") - timeouts;
         ensure!(cut >= 50.0, "{cut} were");
         let garbage = handshakes_refused(&turn, "not_tls") - garbage;
@@ -339,6 +327,7 @@ fn a_crowd_that_never_speaks_keeps_nobody_out_and_leaves_nothing_behind() {
         Ok(())
     })
     .unwrap();
+    trial.load().next_visits(1).unwrap();
     let end = now();
     let told = |text: &str| trial.log("ztunnel-b").unwrap().matches(text).count();
     let many = told("MAX_HALF_OPEN_TUNNELS_PER_POD");
@@ -354,27 +343,18 @@ fn a_crowd_that_never_speaks_keeps_nobody_out_and_leaves_nothing_behind() {
         println!("{who}: {crowded:?}");
         assert_eq!(crowded.refused, 0, "{who}: {crowded:?}");
         assert!(crowded.sent_away > 0, "{who}: {crowded:?}");
-        bounded(
-            &format!("{who}: the longest that one was borne with"),
-            crowded.longest,
-            Duration::from_secs(30),
-        );
+        timings.record("held", crowded.longest);
     }
-    let ((), took) = timed(|| turn.until_released(Node::B, before, TRAFFIC));
-    bounded(
-        "until nothing was left of them",
-        took,
-        Duration::from_secs(30),
-    );
+    timings.time("released", || turn.until_released(Node::B, before, TRAFFIC));
     let verdict = judge("a crowd", trial);
     assert!(
         verdict.traffic.failures().is_empty(),
         "{:?}",
         verdict.traffic.failures()
     );
-    // Tens of thousands of connections come and go meanwhile, made and ended by the same few cores.
-    beside(&verdict, &phases, end, Duration::from_secs(1));
+    record_p99(&mut timings, &verdict, &phases, end);
     let grown = memory().saturating_sub(memory_before);
     println!("  memory grown by {} KiB", grown >> 10);
     assert!(grown < 64 << 20, "{grown} bytes more than before");
+    timings
 }

@@ -1,12 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What a proxy holds, to be compared before and after.
 
-use std::time::Duration;
-
 use anyhow::ensure;
-use e2e::handle::{Process, eventually, proxy_of};
+use e2e::handle::{HANG_TIMEOUT, Process, eventually, proxy_of};
 use e2e::topology::Node;
-use serde_json::Value;
 
 use super::Turn;
 
@@ -20,22 +17,18 @@ pub(crate) struct Holding {
 
 /// Waits until a daemon has no more descriptors open than that: what others took of it is given back.
 pub(crate) fn until_let_go(process: &Process, most: usize) {
-    eventually(
-        "it holds nothing of theirs",
-        Duration::from_secs(30),
-        || {
-            let now = process.descriptors()?;
-            ensure!(now <= most, "{now} descriptors, {most} at the most before");
-            Ok(())
-        },
-    )
+    eventually("it holds nothing of theirs", HANG_TIMEOUT, || {
+        let now = process.descriptors()?;
+        ensure!(now <= most, "{now} descriptors, {most} at the most before");
+        Ok(())
+    })
     .unwrap();
 }
 
 impl Turn {
     pub(crate) fn holding(&self, node: Node) -> anyhow::Result<Holding> {
         let lab = self.lab;
-        let dump = self.dump(node)?;
+        let dump = lab.config_dump(node)?;
         let workloads = dump["workloadState"].as_object();
         ensure!(workloads.is_some(), "the dump has no workloadState: {dump}");
         let lists = workloads.into_iter().flatten().flat_map(|(_, pod)| {
@@ -51,7 +44,7 @@ impl Turn {
 
     /// Waits until a proxy holds no more than before, beside what the usual traffic and its tunnels take.
     pub(crate) fn until_released(&self, node: Node, before: Holding, traffic: usize) {
-        eventually("all is as before", Duration::from_secs(40), || {
+        eventually("all is as before", HANG_TIMEOUT, || {
             let now = self.holding(node)?;
             ensure!(
                 now.descriptors <= before.descriptors + 2 * traffic
@@ -65,13 +58,18 @@ impl Turn {
     }
 
     /// What a proxy's admin view says of the latest refusals.
-    pub(crate) fn refusals(&self, node: Node) -> String {
-        self.dump(node).unwrap()["refusals"].to_string()
+    fn refusals(&self, node: Node) -> String {
+        self.lab.config_dump(node).unwrap()["refusals"].to_string()
     }
 
-    fn dump(&self, node: Node) -> anyhow::Result<Value> {
-        let dump = self.get(node.name(), "127.0.0.1:15000", "/config_dump")?;
-        Ok(serde_json::from_str(&dump)?)
+    /// Waits until those refusals mention a text.
+    pub(crate) fn wait_for_refusal(&self, node: Node, text: &str) {
+        eventually(&format!("the admin view has {text}"), HANG_TIMEOUT, || {
+            let refusals = self.refusals(node);
+            ensure!(refusals.contains(text), "{refusals}");
+            Ok(())
+        })
+        .unwrap();
     }
 
     /// A page, as a client in that place gets it.

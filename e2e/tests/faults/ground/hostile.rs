@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Hostile peers at work, from a node: there nothing is captured.
 
-use std::io::Read as _;
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::marker::PhantomData;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::{Child, ChildStdout, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use e2e::handle::proxy_of;
@@ -68,6 +68,7 @@ impl Turn {
 /// A hostile peer that goes on until it is told to end. Dropping it ends it at once.
 pub(crate) struct Background<T> {
     process: Child,
+    output: BufReader<ChildStdout>,
     report: PhantomData<T>,
 }
 
@@ -76,18 +77,26 @@ impl<T: DeserializeOwned> Background<T> {
         let arguments = [&["hostile"], arguments].concat();
         let mut command = turn.lab.tool(from.name(), &arguments);
         let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut process = process.unwrap();
         Self {
-            process: process.unwrap(),
+            output: BufReader::new(process.stdout.take().unwrap()),
+            process,
             report: PhantomData,
         }
+    }
+
+    /// Waits for the next line that it prints.
+    pub(crate) fn next_line(&mut self) -> String {
+        let mut line = String::new();
+        self.output.read_line(&mut line).unwrap();
+        line.trim_end().to_owned()
     }
 
     /// Tells it to end, waits for it, and returns what it met.
     pub(crate) fn end(mut self) -> T {
         drop(self.process.stdin.take());
         let mut text = String::new();
-        let mut output = self.process.stdout.take().unwrap();
-        output.read_to_string(&mut text).unwrap();
+        self.output.read_to_string(&mut text).unwrap();
         let last = text.trim_end().lines().last().unwrap_or_default();
         serde_json::from_str(last).unwrap_or_else(|error| panic!("{error}: {text}"))
     }

@@ -1,17 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pods join and leave the mesh while they run, by a label of their namespace, with traffic in all directions: nothing
-//! that is open breaks, nothing that is new fails, every byte is counted.
-
-#![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
+//! The scenarios of the enrolment suite, shared with the timing benchmark.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use e2e::handle::{Lab, Shared, eventually};
-use e2e::load::{Event, Line, Load, Tally, Volume, What, now};
+use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, Shared, eventually};
+use e2e::load::{Event, Line, Load, Tally, Volume, What};
 use e2e::topology::{Node, PodName};
 use e2e::traffic::Outcome;
+use e2e::trial::Timings;
 
 static SHARED: Shared = Shared::new("enrolment", env!("CARGO_BIN_EXE_e2e"));
 
@@ -74,12 +72,12 @@ spec:
             .unwrap();
     }
 
-    /// Waits until the agent says so of both pods; tells how long that took.
+    /// Waits until the agent says so of both pods, and both ztunnels know it; tells how long that took.
     fn until(&self, redirection: &str) -> Duration {
         let begun = Instant::now();
         eventually(
             &format!("both pods are {redirection:?}"),
-            Duration::from_secs(20),
+            HANG_TIMEOUT,
             || {
                 let status = lab().must(&["status", "--output", "json"])?;
                 let status: e2e::status::Status = serde_json::from_str(&status)?;
@@ -92,6 +90,17 @@ spec:
             },
         )
         .unwrap();
+        let protocol = if redirection == "enabled" {
+            "HBONE"
+        } else {
+            "TCP"
+        };
+        for node in Node::ALL {
+            for pod in &self.pods {
+                let known = |workload: &serde_json::Value| workload["protocol"] == protocol;
+                lab().wait_for_workload(node, pod, known).unwrap();
+            }
+        }
         begun.elapsed()
     }
 
@@ -128,14 +137,20 @@ spec:
 struct Traffic(Vec<(String, Load)>);
 
 impl Traffic {
-    fn go_on(&self, time: Duration) {
-        self.0[0].1.go_on(time);
+    /// Waits until each load has made so many more visits, at 15 a second at most.
+    fn next_visits(&self, count: usize) {
+        std::thread::scope(|scope| {
+            for (_, load) in &self.0 {
+                scope.spawn(move || load.next_visits(count).unwrap());
+            }
+        });
     }
 
     /// Ends it all; not one connection may have failed, and all bytes must have come back.
     fn ends_without_a_failure(self) -> u64 {
         let mut bytes = 0;
         for (from, load) in self.0 {
+            load.wait_for_bytes(2, 100_000).unwrap();
             let tally = load.stop().unwrap();
             let failures = tally.failures();
             assert!(failures.is_empty(), "from {from}: {failures:?}");
@@ -172,20 +187,23 @@ fn assert_all_came_back(from: &str, tally: &Tally) {
     }
 }
 
-/// The proxies' last word on connections that begin after `since`: with a tunnel or without?
+/// Whether a new connection of a captured pod takes a tunnel, by the access log of its node.
 fn uses_tunnel(from: &str, to: SocketAddr, node: Node) -> bool {
     let report = lab().traffic(from, &["echo", &to.to_string()]).unwrap();
     assert!(report.is_done(), "{report:?}");
-    let source = report.local.unwrap();
-    let seen = eventually("the access log", Duration::from_secs(2), || {
-        let log = lab().access_log(node)?;
-        let entry = log
-            .into_iter()
-            .rev()
-            .find(|entry| entry.is_final() && entry.source() == Some(source));
-        entry.ok_or_else(|| anyhow::anyhow!("no entry"))
+    let entry = lab().access_entry(node, "the connection", |entry| {
+        entry.is_final() && !entry.is_inbound() && entry.source() == report.local
     });
-    seen.is_ok_and(|entry| entry.field("dst.hbone_addr").is_some())
+    entry.unwrap().field("dst.hbone_addr").is_some()
+}
+
+/// Whether a new connection passes no proxy: then the server sees the client's own port.
+fn is_direct(from: &str, to: &str) -> bool {
+    let target = lab().v4(to, 8080).unwrap().to_string();
+    let report = lab().traffic(from, &["get", &target]).unwrap();
+    assert!(report.is_done(), "{report:?}");
+    let page: serde_json::Value = serde_json::from_str(&report.answer.unwrap()).unwrap();
+    page["client"] == report.local.unwrap().to_string()
 }
 
 /// What a node's agent has logged of a pod, in order.
@@ -206,8 +224,7 @@ fn has_logged(pod: &str, node: Node, words: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[test]
-fn running_pods_join_and_leave_without_a_failure_and_without_a_lost_byte() {
+pub(crate) fn join_and_leave() {
     let village = Village::found("village");
     let plain = village.traffic();
     village.label(true);
@@ -215,7 +232,8 @@ fn running_pods_join_and_leave_without_a_failure_and_without_a_lost_byte() {
     let captured = village.traffic();
     assert!(uses_tunnel("shop/client", village.echo(1), Node::A));
     assert!(uses_tunnel(&village.pods[0], village.echo(1), Node::A));
-    plain.go_on(Duration::from_secs(2));
+    assert!(!is_direct(&village.pods[0], &village.pods[1]));
+    plain.next_visits(31);
     println!(
         "joined within {joined:?}; {} bytes on connections from before",
         plain.ends_without_a_failure()
@@ -226,12 +244,13 @@ fn running_pods_join_and_leave_without_a_failure_and_without_a_lost_byte() {
     let on_nodes = [(&village.pods[0], Node::A), (&village.pods[1], Node::B)];
     for (pod, node) in on_nodes {
         let drains = || has_logged(pod, node, "captured=\"what is open\"");
-        eventually("only what is open", Duration::from_secs(5), drains).unwrap();
+        eventually("only what is open", HANG_TIMEOUT, drains).unwrap();
     }
     assert!(!uses_tunnel("shop/client", village.echo(0), Node::A));
     let after = village.traffic();
-    assert!(!uses_tunnel(&village.pods[0], village.echo(1), Node::A));
-    captured.go_on(Duration::from_secs(4));
+    assert!(is_direct(&village.pods[0], &village.pods[1]));
+    // At least 4 s: a pod without connections would have been released after 3 s.
+    captured.next_visits(60);
     for (pod, node) in on_nodes {
         assert!(
             has_logged(pod, node, "pod released").is_err(),
@@ -245,13 +264,13 @@ fn running_pods_join_and_leave_without_a_failure_and_without_a_lost_byte() {
     // The last captured connection has ended: nothing of the mesh is left in the pods.
     for (pod, node) in on_nodes {
         let gone = || has_logged(pod, node, "pod released");
-        eventually("released", Duration::from_secs(15), gone).unwrap();
+        eventually("released", HANG_TIMEOUT, gone).unwrap();
     }
+    after.next_visits(31);
     after.ends_without_a_failure();
 }
 
-#[test]
-fn peers_of_a_pod_that_refuses_plaintext_lose_no_connection_when_it_leaves() {
+pub(crate) fn strict_pod_leaves() {
     let village = Village::found("fortress");
     lab()
         .apply(
@@ -260,22 +279,13 @@ fn peers_of_a_pod_that_refuses_plaintext_lose_no_connection_when_it_leaves() {
         .unwrap();
     village.label(true);
     village.until("enabled");
-    for to in [village.echo(0), village.echo(1)] {
-        let echo = |from| lab().traffic(from, &["echo", &to.to_string()]);
-        eventually(
-            "its peers have heard of it",
-            Duration::from_secs(20),
-            || {
-                ensure!(echo("shop/client")?.is_done(), "no tunnel yet");
-                Ok(())
-            },
-        )
-        .unwrap();
-        let plain = echo("outside/legacy");
-        assert!(
-            !plain.unwrap().is_done(),
-            "plaintext is refused while it is in the mesh"
-        );
+    for (index, pod) in village.pods.iter().enumerate() {
+        lab().wait_for_policy(pod, STRICT_POLICY).unwrap();
+        let to = village.echo(index);
+        assert!(uses_tunnel("shop/client", to, Node::A));
+        lab()
+            .require_denied("outside/legacy", &["echo", &to.to_string()])
+            .unwrap();
     }
     let volume = Volume {
         visits: 60,
@@ -284,11 +294,10 @@ fn peers_of_a_pod_that_refuses_plaintext_lose_no_connection_when_it_leaves() {
     let targets = [village.echo(0), village.echo(1)];
     let load = Load::start(lab(), "shop/client", &targets, &volume, "fortress").unwrap();
     village.label(false);
-    let since = now();
     village.until("");
-    load.wait_for_visits(since, 60, Duration::from_secs(10))
-        .unwrap();
-    load.go_on(Duration::from_secs(2));
+    let drains = || has_logged(&village.pods[1], Node::B, "captured=\"what is open\"");
+    eventually("only what is open", HANG_TIMEOUT, drains).unwrap();
+    load.next_visits(120).unwrap();
     let report = lab()
         .traffic("outside/legacy", &["echo", &village.echo(1).to_string()])
         .unwrap();
@@ -298,8 +307,8 @@ fn peers_of_a_pod_that_refuses_plaintext_lose_no_connection_when_it_leaves() {
     assert!(failures.is_empty(), "{failures:?}");
 }
 
-#[test]
-fn a_pod_that_is_deleted_while_it_leaves_waits_for_nobody() {
+pub(crate) fn deletion_while_leaving() -> Timings {
+    let mut timings = Timings::default();
     let village = Village::found("hamlet");
     village.label(true);
     village.until("enabled");
@@ -307,20 +316,12 @@ fn a_pod_that_is_deleted_while_it_leaves_waits_for_nobody() {
     let held = lab().hold("shop/client", target).unwrap();
     village.label(false);
     village.until("");
-    let begun = Instant::now();
-    lab().delete("pod", &village.pods[1]).unwrap();
-    let name: PodName = village.pods[1].parse().unwrap();
-    eventually("the pod is gone", Duration::from_secs(10), || {
-        ensure!(
-            !lab().state().pod_record(&name).exists(),
-            "it is still there"
-        );
-        Ok(())
-    })
-    .unwrap();
-    let took = begun.elapsed();
-    // A second of grace for its container, and CNI DEL.
-    assert!(took < Duration::from_secs(4), "{took:?}");
-    let report = held.ended(Duration::from_secs(10)).unwrap();
+    // The connection stays open: a deletion that waited for it would not finish.
+    timings.time("deletion", || {
+        lab().delete("pod", &village.pods[1]).unwrap();
+        lab().wait_gone(&village.pods[1]).unwrap();
+    });
+    let report = held.ended(HANG_TIMEOUT).unwrap();
     assert!(!report.is_done(), "{report:?}");
+    timings
 }

@@ -4,70 +4,43 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
+mod fixture;
+
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use e2e::access_log::Entry;
 use e2e::environment::Environment;
-use e2e::handle::{Lab, Process, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, Process, STRICT_POLICY, Shared, eventually, ztunnels_with};
 use e2e::lab::cgroups::Cgroups;
 use e2e::sniff::Flow;
-use e2e::topology::{Node, PodName};
+use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 use nix::sys::signal::Signal;
 
-static SHARED: Shared = Shared::new("pods", env!("CARGO_BIN_EXE_e2e"));
-static TURN: Mutex<()> = Mutex::new(());
+use self::fixture::{Pod, SERVER, at_host, identity, outbound};
 
-/// Long enough for a machine that does much else.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// A new pod's first connection waits for the control plane, however slow the machine is.
+static SHARED: Shared = Shared::changed("pods", env!("CARGO_BIN_EXE_e2e"), || {
+    ztunnels_with(&[("NEW_POD_WAIT_TIMEOUT", "60s")])
+});
+/// For the test that waits until connections give up on the control plane.
+static SHORT_WAIT: Shared = Shared::changed("pods-short-wait", env!("CARGO_BIN_EXE_e2e"), || {
+    ztunnels_with(&[
+        ("NEW_POD_WAIT_TIMEOUT", "500ms"),
+        ("WORKLOAD_WAIT_TIMEOUT", "500ms"),
+    ])
+});
+static TURN: Mutex<()> = Mutex::new(());
 
 /// The lab, for one test at a time.
 fn turn() -> (&'static Lab, MutexGuard<'static, ()>) {
     let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     (SHARED.lab(), turn)
-}
-
-/// A pod of the namespace `shop`.
-struct Pod<'a> {
-    name: &'a str,
-    account: &'a str,
-    node: Node,
-    annotations: &'a str,
-    containers: &'a str,
-}
-
-impl Pod<'_> {
-    fn manifest(&self) -> String {
-        let Self {
-            name,
-            account,
-            node,
-            annotations,
-            containers,
-        } = self;
-        format!(
-            "apiVersion: v1
-kind: Pod
-metadata: {{name: {name}, namespace: shop, labels: {{app: {name}}}, annotations: {{{annotations}}}}}
-spec:
-  nodeName: {node}
-  serviceAccountName: {account}
-  terminationGracePeriodSeconds: 1
-  containers:
-{containers}---
-"
-        )
-    }
-}
-
-/// Asks for an address by its last part.
-fn at_host(host: u8) -> String {
-    format!("lab.culvert/host: \"{host}\"")
 }
 
 /// Only tunnels are let in to the pods of this name.
@@ -101,47 +74,12 @@ fn client(arguments: &str) -> String {
     )
 }
 
-const SERVER: &str = "  - name: app
-    image: culvert/app
-    env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
-    readinessProbe: {httpGet: {path: /healthz, port: 8080}}
-    securityContext: {capabilities: {drop: [ALL]}}
-";
-
 /// What a pod's client said of its very first connection.
 fn first_report(lab: &Lab, log: &str) -> anyhow::Result<Report> {
     let path = lab.state().log(log);
     let text = std::fs::read_to_string(&path).with_context(|| format!("{}", path.display()))?;
     let line = text.lines().next().context("it has not said anything")?;
     serde_json::from_str(line).with_context(|| format!("{log}: {line}"))
-}
-
-/// The last line about each of these connections in the log of the node that they were opened on.
-fn outbound(lab: &Lab, node: Node, reports: &[&Report]) -> anyhow::Result<Vec<Entry>> {
-    let log = lab.access_log(node)?;
-    let of = |report: &&Report| {
-        let entry = log
-            .iter()
-            .rev()
-            .find(|entry| entry.is_final() && entry.source() == report.local);
-        entry
-            .cloned()
-            .with_context(|| format!("no line about {report:?}"))
-    };
-    reports.iter().map(of).collect()
-}
-
-fn identity(account: &str) -> Option<String> {
-    Some(format!("spiffe://cluster.local/ns/shop/sa/{account}"))
-}
-
-fn is_gone(lab: &Lab, pod: &str) -> anyhow::Result<()> {
-    let name: PodName = pod.parse().map_err(anyhow::Error::msg)?;
-    ensure!(
-        !lab.state().pod_record(&name).exists(),
-        "{pod} is still there"
-    );
-    Ok(())
 }
 
 /// Pods that start together.
@@ -179,7 +117,8 @@ fn the_first_connection_of_every_pod_that_starts_succeeds() {
                 .map(|(name, _)| {
                     let log = format!("shop_{name}");
                     let what = format!("{name} has connected");
-                    let report = eventually(&what, PATIENCE, || first_report(lab, &log)).unwrap();
+                    let report =
+                        eventually(&what, HANG_TIMEOUT, || first_report(lab, &log)).unwrap();
                     assert!(report.is_done(), "{name} on {node}: {report:?}");
                     report
                 })
@@ -188,7 +127,9 @@ fn the_first_connection_of_every_pod_that_starts_succeeds() {
                 .iter()
                 .fold(slowest, |most, report| most.max(report.milliseconds));
             let reports: Vec<&Report> = reports.iter().collect();
-            let entries = eventually("the access log", PATIENCE, || outbound(lab, node, &reports));
+            let entries = eventually("the access log", HANG_TIMEOUT, || {
+                outbound(lab, node, &reports)
+            });
             for entry in entries.unwrap() {
                 assert_eq!(
                     entry.field("src.identity"),
@@ -206,7 +147,7 @@ fn the_first_connection_of_every_pod_that_starts_succeeds() {
         }
         for (name, _) in &pods {
             let pod = format!("shop/{name}");
-            eventually("it is gone", PATIENCE, || is_gone(lab, &pod)).unwrap();
+            lab.wait_gone(&pod).unwrap();
         }
         lab.delete("serviceaccount", &format!("shop/{account_name}"))
             .unwrap();
@@ -266,7 +207,7 @@ fn an_address_that_is_reused_at_once_carries_no_identity_over() {
             lab.apply(&pod.manifest()).unwrap();
             let log = format!("shop_{name}_client");
             let what = format!("{name} has connected");
-            let report = eventually(&what, PATIENCE, || first_report(lab, &log)).unwrap();
+            let report = eventually(&what, HANG_TIMEOUT, || first_report(lab, &log)).unwrap();
             assert!(report.is_done(), "{name}: {report:?}");
             spoken.push((number, report));
             // Whoever calls it reaches it, sooner or later.
@@ -275,10 +216,10 @@ fn an_address_that_is_reused_at_once_carries_no_identity_over() {
                 ensure!(report.is_done(), "{report:?}");
                 Ok(report)
             };
-            reached.push(eventually("it is reached", PATIENCE, call).unwrap());
+            reached.push(eventually("it is reached", HANG_TIMEOUT, call).unwrap());
             let pod = format!("shop/{name}");
             lab.delete("pod", &pod).unwrap();
-            eventually("it is gone", PATIENCE, || is_gone(lab, &pod)).unwrap();
+            lab.wait_gone(&pod).unwrap();
         }
         over.store(true, Ordering::Relaxed);
         reached.extend(caller.join().unwrap());
@@ -286,7 +227,7 @@ fn an_address_that_is_reused_at_once_carries_no_identity_over() {
     });
     // Nobody spoke as the one that had the address, or the name, before.
     for (number, report) in &spoken {
-        let entries = eventually("the access log", PATIENCE, || {
+        let entries = eventually("the access log", HANG_TIMEOUT, || {
             outbound(lab, Node::B, &[report])
         });
         let entry = entries.unwrap().remove(0);
@@ -298,7 +239,7 @@ fn an_address_that_is_reused_at_once_carries_no_identity_over() {
     }
     // And nobody was taken for another one.
     let reports: Vec<&Report> = greeted.iter().collect();
-    let entries = eventually("the access log", PATIENCE, || {
+    let entries = eventually("the access log", HANG_TIMEOUT, || {
         outbound(lab, Node::A, &reports)
     });
     for (report, entry) in greeted.iter().zip(entries.unwrap()) {
@@ -353,79 +294,7 @@ fn said_of(lab: &Lab, node: Node, direction: &str, to: SocketAddr) -> anyhow::Re
 
 #[test]
 fn a_pod_is_not_taken_for_the_one_that_had_its_name_account_and_address() {
-    let (lab, _turn) = turn();
-    let pod = Pod {
-        name: "twin",
-        account: "web",
-        node: Node::B,
-        annotations: &at_host(201),
-        containers: SERVER,
-    };
-    let start = || {
-        lab.apply(&pod.manifest()).unwrap();
-        lab.wait_ready("shop/twin").unwrap()
-    };
-    let first = start();
-    let echo = |from: &str, to: SocketAddr| lab.traffic(from, &["echo", &to.to_string()]);
-    let (own, other) = (
-        lab.v4("shop/twin", 9000).unwrap(),
-        lab.v4("shop/web-a", 9000).unwrap(),
-    );
-    let speaks = |from, to| {
-        eventually(&format!("{from} speaks to {to}"), PATIENCE, || {
-            let report = echo(from, to)?;
-            ensure!(report.is_done(), "{report:?}");
-            Ok(report)
-        })
-        .unwrap()
-    };
-    speaks("shop/client", own);
-    speaks("shop/twin", other);
-
-    // The next one differs in nothing but its UID, and the control plane is not there to tell of it.
-    lab.hold_down("istiod-lite").unwrap();
-    lab.delete("pod", "shop/twin").unwrap();
-    eventually("it is gone", PATIENCE, || is_gone(lab, "shop/twin")).unwrap();
-    let second = start();
-    assert_eq!(second.addresses, first.addresses);
-    let why = format!(
-        "the node agent handed over pod shop/twin with UID {}, but the mesh speaks of the one with UID {}",
-        second.uid, first.uid
-    );
-    let refused = echo("shop/twin", other).unwrap();
-    assert_eq!(refused.outcome, Outcome::Reset, "{refused:?}");
-    // It is held for as long as the pod is young, and no longer.
-    assert!(refused.milliseconds < 20_000, "{refused:?}");
-    let entries = eventually("the access log", PATIENCE, || {
-        outbound(lab, Node::B, &[&refused])
-    });
-    let entry = entries.unwrap().remove(0);
-    assert_eq!(entry.error().as_deref(), Some(&*why), "{entry}");
-    let refused = echo("shop/client", own).unwrap();
-    assert_eq!(refused.outcome, Outcome::Reset, "{refused:?}");
-    eventually("the other side says the same", PATIENCE, || {
-        let log = lab.access_log(Node::B)?;
-        let told = |entry: &Entry| {
-            entry.is("direction", "inbound") && entry.error().as_deref() == Some(&*why)
-        };
-        ensure!(log.iter().any(told), "{:?}", log.last());
-        Ok(())
-    })
-    .unwrap();
-    let flagged = [("response_flags", "OTHER_POD")];
-    let metrics = lab.metrics(Node::B).unwrap();
-    assert!(metrics.sum("istio_tcp_connections_failed_total", &flagged) >= 2.0);
-
-    lab.let_start("istiod-lite").unwrap();
-    speaks("shop/client", own);
-    let report = speaks("shop/twin", other);
-    let entries = eventually("the access log", PATIENCE, || {
-        outbound(lab, Node::B, &[&report])
-    });
-    let entry = entries.unwrap().remove(0);
-    assert_eq!(entry.field("src.identity"), identity("web"), "{entry}");
-    lab.delete("pod", "shop/twin").unwrap();
-    eventually("it is gone", PATIENCE, || is_gone(lab, "shop/twin")).unwrap();
+    fixture::replaced_pod(SHORT_WAIT.lab());
 }
 
 #[test]
@@ -449,7 +318,7 @@ fn a_static_pod_is_in_the_mesh_like_any_other() {
         .traffic("shop/static-node-b", &["echo", &target.to_string()])
         .unwrap();
     assert!(report.is_done(), "{report:?}");
-    let entries = eventually("the access log", PATIENCE, || {
+    let entries = eventually("the access log", HANG_TIMEOUT, || {
         outbound(lab, Node::B, &[&report])
     });
     let entry = entries.unwrap().remove(0);
@@ -459,8 +328,7 @@ fn a_static_pod_is_in_the_mesh_like_any_other() {
         "no tunnel: {entry}"
     );
     lab.delete("pod", "shop/static-node-b").unwrap();
-    let gone = || is_gone(lab, "shop/static-node-b");
-    eventually("it is gone", PATIENCE, gone).unwrap();
+    lab.wait_gone("shop/static-node-b").unwrap();
 }
 
 /// A process that does nothing until this is dropped.
@@ -500,7 +368,7 @@ fn a_caller_that_has_not_heard_of_a_pod_comes_in_plaintext_which_strict_pods_ref
     for name in names {
         let pod = format!("shop/{name}");
         lab.wait_ready(&pod).unwrap();
-        eventually("its own node's proxy knows it", PATIENCE, || {
+        eventually("its own node's proxy knows it", HANG_TIMEOUT, || {
             // From the pod outwards, since node a is deaf: to its neighbour.
             let neighbour = lab.v4("shop/web-b", 9000)?;
             let report = lab.traffic(&pod, &["echo", &neighbour.to_string()])?;
@@ -509,18 +377,23 @@ fn a_caller_that_has_not_heard_of_a_pod_comes_in_plaintext_which_strict_pods_ref
         })
         .unwrap();
     }
+    lab.wait_for_policy("shop/shut", STRICT_POLICY).unwrap();
     // From here on the caller's proxy works, and nobody tells it anything.
     let mute = Halted::new(lab.process("istiod-lite").unwrap());
     drop(deaf);
     let [open, shut] = names.map(|name| lab.v4(&format!("shop/{name}"), 9001).unwrap());
     let greet = |to: SocketAddr| lab.traffic("shop/client", &["greet", &to.to_string()]);
-    let (reports, wire) = lab
-        .sniff(Node::B, None, || Ok([greet(open)?, greet(shut)?]))
+    let denied = || lab.require_denied("shop/client", &["greet", &shut.to_string()]);
+    let ((let_in, kept_out), wire) = lab
+        .sniff(Node::B, None, || Ok((greet(open)?, denied()?)))
         .unwrap();
-    let [let_in, kept_out] = &reports;
     assert!(let_in.is_done(), "{let_in:?}");
-    assert_eq!(kept_out.outcome, Outcome::Reset, "{kept_out:?}");
-    assert_eq!(kept_out.received, 0, "{kept_out:?}");
+    assert!(
+        kept_out
+            .iter()
+            .all(|report| report.outcome == Outcome::Reset),
+        "{kept_out:?}"
+    );
     // The caller's proxy takes both for addresses outside of the mesh, and says so.
     for to in [open, shut] {
         let entry = said_of(lab, Node::A, "outbound", to).unwrap();
@@ -543,21 +416,21 @@ fn a_caller_that_has_not_heard_of_a_pod_comes_in_plaintext_which_strict_pods_ref
     assert!(tried, "{wire:?}");
 
     drop(mute);
-    for to in [open, shut] {
-        eventually("it is reached by a tunnel", PATIENCE, || {
-            let report = greet(to)?;
-            ensure!(report.is_done(), "{report:?}");
-            let entry = outbound(lab, Node::A, &[&report])?.remove(0);
-            ensure!(entry.field("dst.hbone_addr").is_some(), "{entry}");
-            Ok(())
-        })
-        .unwrap();
+    for (name, to) in names.into_iter().zip([open, shut]) {
+        lab.wait_for_mesh_member(&format!("shop/{name}")).unwrap();
+        let report = greet(to).unwrap();
+        assert!(report.is_done(), "{report:?}");
+        let entries = eventually("the access log", HANG_TIMEOUT, || {
+            outbound(lab, Node::A, &[&report])
+        });
+        let entry = entries.unwrap().remove(0);
+        assert!(entry.field("dst.hbone_addr").is_some(), "{entry}");
     }
     lab.delete("peerauthentication", "shop/shut").unwrap();
     for name in names {
         let pod = format!("shop/{name}");
         lab.delete("pod", &pod).unwrap();
-        eventually("it is gone", PATIENCE, || is_gone(lab, &pod)).unwrap();
+        lab.wait_gone(&pod).unwrap();
     }
 }
 
@@ -577,8 +450,9 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
     };
     lab.apply(&pod.manifest()).unwrap();
     lab.wait_ready("shop/orphan").unwrap();
+    lab.wait_for_mesh_member("shop/orphan").unwrap();
     let target = lab.v4("shop/orphan", 9000).unwrap();
-    let held = eventually("it is spoken to", PATIENCE, || {
+    let held = eventually("it is spoken to", HANG_TIMEOUT, || {
         lab.hold("shop/client", target)
     })
     .unwrap();
@@ -596,7 +470,7 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
     }
     lab.let_start(agent).unwrap();
     for name in ["orphan", "web-b"] {
-        eventually(&format!("{name} is found"), PATIENCE, || {
+        eventually(&format!("{name} is found"), HANG_TIMEOUT, || {
             let log = lab.log(agent)?;
             let found = log[before..].lines().any(|line| {
                 line.contains("sandbox of the pod found")
@@ -612,7 +486,7 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
         .traffic("shop/client", &["echo", &target.to_string()])
         .unwrap();
     assert!(report.is_done(), "{report:?}");
-    let entries = eventually("the access log", PATIENCE, || {
+    let entries = eventually("the access log", HANG_TIMEOUT, || {
         outbound(lab, Node::A, &[&report])
     });
     let entry = entries.unwrap().remove(0);
@@ -621,9 +495,9 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
         "no tunnel: {entry}"
     );
     lab.delete("pod", "shop/orphan").unwrap();
-    let ended = held.ended(Duration::from_secs(20)).unwrap();
+    let ended = held.ended(HANG_TIMEOUT).unwrap();
     assert!(!ended.is_done(), "{ended:?}");
-    eventually("it is gone", PATIENCE, || is_gone(lab, "shop/orphan")).unwrap();
+    lab.wait_gone("shop/orphan").unwrap();
     lab.logged(agent, &["sandbox is gone", "name=\"orphan\""])
         .unwrap();
 }

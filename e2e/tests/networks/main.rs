@@ -4,144 +4,42 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
+mod fixture;
+
 use std::net::{IpAddr, SocketAddr};
 use std::process::Stdio;
-use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use e2e::access_log::Entry;
-use e2e::handle::{Lab, Shared, eventually};
-use e2e::topology::{Cluster, Layout, Node};
+use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::topology::{Cluster, Node};
 use e2e::traffic::{Outcome, Report};
 
-static SHARED: Shared =
-    Shared::of_layout(Layout::TwoNetworks, "networks", env!("CARGO_BIN_EXE_e2e"));
-/// Held for writing by tests that take something away from the others.
-static LAB: RwLock<()> = RwLock::new(());
-
-/// Runs in the second cluster only; allows shop/client and nobody else.
-const VAULT: &str = "10.96.0.20";
-/// Runs in both; near endpoints come first.
-const WEB: &str = "10.96.0.10";
-const CLIENT_ID: &str = "spiffe://cluster.local/ns/shop/sa/client";
-const VAULT_ID: &str = "spiffe://cluster.local/ns/shop/sa/vault";
-
-fn undisturbed() -> RwLockReadGuard<'static, ()> {
-    LAB.read()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
-fn alone() -> RwLockWriteGuard<'static, ()> {
-    LAB.write()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
-fn lab() -> &'static Lab {
-    SHARED.lab()
-}
-
-fn gateway() -> IpAddr {
-    Node::B.uplink().v4.into()
-}
-
-fn at(address: &str, port: u16) -> SocketAddr {
-    SocketAddr::new(address.parse().unwrap(), port)
-}
-
-fn attempt(place: &str, arguments: &[&str]) -> Report {
-    lab().traffic(place, arguments).unwrap()
-}
-
-fn talk(place: &str, arguments: &[&str]) -> Report {
-    let report = attempt(place, arguments);
-    assert_eq!(
-        report.outcome,
-        Outcome::Done,
-        "{place}: {arguments:?}: {report:?}"
-    );
-    report
-}
-
-fn echo(target: SocketAddr, bytes: u64) -> Report {
-    let arguments = ["echo", &target.to_string(), "--bytes", &bytes.to_string()];
-    let report = talk("shop/client", &arguments);
-    assert_eq!((report.sent, report.received), (bytes, bytes));
-    report
-}
-
-/// Which pod answers a page.
-fn answering(target: SocketAddr) -> anyhow::Result<String> {
-    let report = lab().traffic("shop/client", &["get", &target.to_string()])?;
-    ensure!(report.is_done(), "{report:?}");
-    let page: serde_json::Value = serde_json::from_str(&report.answer.unwrap_or_default())?;
-    Ok(page["pod"].as_str().unwrap_or_default().to_owned())
-}
-
-/// What the client's proxy says of a connection that is over.
-fn outbound(report: &Report) -> Entry {
-    let source = report.local.unwrap();
-    lab()
-        .access_entry(Node::A, "the connection outbound", |entry| {
-            entry.is_final() && entry.source() == Some(source)
-        })
-        .unwrap()
-}
-
-/// Puts something back, also where the test ends early: the other tests need it.
-struct Afterwards<F: FnMut()>(F);
-
-impl<F: FnMut()> Drop for Afterwards<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
-}
-
-/// Connections to the vault fail, and the client's proxy says why.
-fn vault_fails(reasons: &[&str]) {
-    let before = lab().access_log(Node::A).unwrap().len();
-    let target = at(VAULT, 9000).to_string();
-    let what = format!("the vault can't be reached: {reasons:?}");
-    eventually(&what, Duration::from_secs(10), || {
-        let report = lab().traffic("shop/client", &["echo", &target])?;
-        ensure!(report.outcome == Outcome::Reset, "{report:?}");
-        let entries = lab().access_log(Node::A)?;
-        let errors: Vec<_> = entries
-            .iter()
-            .skip(before)
-            .filter_map(Entry::error)
-            .collect();
-        let told = |error: &String| reasons.iter().all(|reason| error.contains(reason));
-        ensure!(errors.iter().any(told), "the reasons are {errors:#?}");
-        Ok(())
-    })
-    .unwrap();
-}
-
-fn vault_answers() {
-    eventually("the vault answers", Duration::from_secs(20), || {
-        answering(at(VAULT, 80)).map(drop)
-    })
-    .unwrap();
-}
+use self::fixture::{
+    Afterwards, CLIENT_ID, VAULT, VAULT_ID, WEB, alone, answering, at, attempt, echo, gateway, lab,
+    outbound, talk, undisturbed, vault_answers, vault_fails, wait_for_mesh,
+};
 
 fn web_is_answered_by(wanted: &str) {
-    eventually(
-        &format!("{wanted} answers"),
-        Duration::from_secs(20),
-        || {
-            let pod = answering(at(WEB, 80))?;
-            ensure!(pod == wanted, "{pod} answered");
-            Ok(())
-        },
-    )
+    eventually(&format!("{wanted} answers"), HANG_TIMEOUT, || {
+        let pod = answering(at(WEB, 80))?;
+        ensure!(pod == wanted, "{pod} answered");
+        Ok(())
+    })
     .unwrap();
 }
 
 /// Takes the near endpoint of the web away, until what this returns is dropped.
 fn without_web_a() -> Afterwards<impl FnMut()> {
     lab().hold_down("shop/web-a").unwrap();
-    let restored = Afterwards(|| lab().let_start("shop/web-a").unwrap());
+    let known_as = |status: &str| {
+        let wanted = |workload: &serde_json::Value| workload["status"] == status;
+        lab().wait_for_workload(Node::A, "shop/web-a", wanted)
+    };
+    let restored = Afterwards(move || {
+        lab().let_start("shop/web-a").unwrap();
+        known_as("Healthy").unwrap();
+    });
+    known_as("Unhealthy").unwrap();
     web_is_answered_by("web-b");
     restored
 }
@@ -222,7 +120,7 @@ fn what_passed_is_counted_under_the_destinations_own_labels() {
     };
     let before = counted();
     echo(at(VAULT, 9000), 77_777);
-    eventually("the bytes are counted", Duration::from_secs(5), || {
+    eventually("the bytes are counted", HANG_TIMEOUT, || {
         let now = counted();
         ensure!(now >= before + 77_777, "{now} after {before}");
         Ok(())
@@ -317,9 +215,20 @@ fn tcp_keeps_its_promises_across_networks() {
 #[test]
 fn who_may_do_what_is_decided_by_the_identity_behind_the_gateway() {
     let _lab = undisturbed();
-    let report = attempt("shop/stranger", &["echo", &at(VAULT, 9000).to_string()]);
-    assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
-    let entry = outbound(&report);
+    lab()
+        .wait_for_policy("shop/vault", "shop/vault-clients")
+        .unwrap();
+    let target = at(VAULT, 9000).to_string();
+    let reports = lab()
+        .require_denied("shop/stranger", &["echo", &target])
+        .unwrap();
+    assert!(
+        reports
+            .iter()
+            .all(|report| report.outcome == Outcome::Reset),
+        "{reports:?}"
+    );
+    let entry = outbound(&reports[0]);
     let error = entry.error().unwrap_or_default();
     assert!(error.contains("behind gateway 10.77.0.2:15008"), "{entry}");
     assert!(
@@ -353,7 +262,7 @@ spec:
 ",
         )
         .unwrap();
-    let report = held.ended(Duration::from_secs(10)).unwrap();
+    let report = held.ended(HANG_TIMEOUT).unwrap();
     assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
     let ended = lab()
         .access_entry(Node::B, "the end of the connection", |entry| {
@@ -364,6 +273,8 @@ spec:
         })
         .unwrap();
     assert!(ended.is("src.identity", CLIENT_ID), "{ended}");
+    lab().wait_for_policy("shop/vault", "shop/closed").unwrap();
+    vault_fails(&["status 401"]);
     drop(restored);
     vault_answers();
 }
@@ -383,6 +294,7 @@ spec: {{network: network-2, serviceAccount: {account}}}
     {
         let _restored = Afterwards(|| drop(lab().apply(&far("vault")).unwrap()));
         lab().apply(&far("impostor")).unwrap();
+        wait_for_mesh("the other account", |mesh| mesh.contains("impostor"));
         vault_fails(&[
             "the destination is not one of",
             "/sa/impostor",
@@ -390,6 +302,7 @@ spec: {{network: network-2, serviceAccount: {account}}}
         ]);
         // Nobody vouches for an endpoint without an account: nothing is even tried.
         lab().apply(&far("\"\"")).unwrap();
+        wait_for_mesh("no account", |mesh| !mesh.contains("impostor"));
         vault_fails(&["names no identity that its endpoints on network \"network-2\" may have"]);
     }
     vault_answers();
@@ -418,6 +331,7 @@ spec:
         let _restored =
             Afterwards(|| drop(lab().apply(&gateway("istio-eastwestgateway")).unwrap()));
         lab().apply(&gateway("somebody-else")).unwrap();
+        wait_for_mesh("the other account", |mesh| mesh.contains("somebody-else"));
         vault_fails(&["peer 10.77.0.2:15008 is not one of", "/sa/somebody-else"]);
     }
     vault_answers();
@@ -433,6 +347,7 @@ fn without_a_gateway_the_connection_is_refused_with_that_reason() {
     {
         let _restored = Afterwards(|| drop(lab().apply(&text).unwrap()));
         lab().delete("gateway", "istio-system/network-2").unwrap();
+        wait_for_mesh("no gateway", |mesh| !mesh.contains("networkGateway"));
         vault_fails(&["none of its ready endpoints has an address or a gateway that leads to it"]);
     }
     vault_answers();
@@ -453,41 +368,7 @@ fn near_endpoints_serve_until_none_is_left_and_again_once_one_is_back() {
 
 #[test]
 fn a_gateway_that_dies_ends_its_connections_with_a_reason_and_is_found_again() {
-    let _lab = alone();
-    let held = lab().hold("shop/client", at(VAULT, 9000)).unwrap();
-    lab().hold_down("gateway-b").unwrap();
-    let restored = Afterwards(|| lab().let_start("gateway-b").unwrap());
-    let killed = Instant::now();
-    let report = held.ended(Duration::from_secs(5)).unwrap();
-    assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
-    let noticed = killed.elapsed();
-    let entry = outbound(&report);
-    assert!(
-        entry
-            .error()
-            .is_some_and(|error| error.contains("connection broke")),
-        "{entry}"
-    );
-    assert!(entry.is("dst.identity", VAULT_ID), "{entry}");
-
-    vault_fails(&["connect to 10.77.0.2:15008", "refused"]);
-    let target = at(WEB, 80);
-    assert_eq!(
-        answering(target).unwrap(),
-        "web-a",
-        "what is near is not affected"
-    );
-
-    drop(restored);
-    let started = Instant::now();
-    vault_answers();
-    let recovered = started.elapsed();
-    println!(
-        "the client heard of the gateway's death after {noticed:?}; the vault answered {recovered:?} after the gateway was \
-         let start"
-    );
-    assert!(noticed < Duration::from_secs(2), "{noticed:?}");
-    assert!(recovered < Duration::from_secs(10), "{recovered:?}");
+    fixture::gateway_restart();
 }
 
 /// A transfer to the vault that never ends by itself is ended by what `strike` does, and not as if all were well.
@@ -497,8 +378,19 @@ fn transfer_is_cut_off(strike: impl FnOnce()) {
     let arguments = ["traffic", "echo", &target, "--bytes", &endless];
     let mut client = lab().tool("shop/client", &arguments);
     let client = client.stdin(Stdio::null()).stdout(Stdio::piped());
+    let echoed = || -> anyhow::Result<f64> {
+        let labels = [("reporter", "source"), ("destination_workload", "vault")];
+        Ok(lab()
+            .metrics(Node::A)?
+            .sum("istio_tcp_sent_bytes_total", &labels))
+    };
+    let before = echoed().unwrap();
     let client = client.spawn().unwrap();
-    std::thread::park_timeout(Duration::from_millis(700));
+    eventually("the transfer is under way", HANG_TIMEOUT, || {
+        ensure!(echoed()? > before + 1e6, "less than a megabyte came back");
+        Ok(())
+    })
+    .unwrap();
     strike();
     let output = client.wait_with_output().unwrap();
     let report: Report = serde_json::from_slice(&output.stdout).unwrap();
@@ -530,11 +422,7 @@ fn a_destination_that_dies_in_the_middle_ends_its_connection_and_no_other() {
             .find(|text| text.contains("kind: Pod\n") && text.contains("name: vault\n"))
             .unwrap();
         let _there_again = Afterwards(|| {
-            eventually("the pod is gone", Duration::from_secs(40), || {
-                ensure!(lab().pod("shop/vault").is_err(), "it is still there");
-                Ok(())
-            })
-            .unwrap();
+            lab().wait_gone("shop/vault").unwrap();
             second.apply(&pod).unwrap();
         });
         transfer_is_cut_off(|| second.delete("pod", "shop/vault").unwrap());

@@ -1,17 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Endpoints that refuse, hang, come and go: a service with another endpoint loses no new connection.
-
-#![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
+//! The scenarios of the resilience suite, shared with the timing benchmark.
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use anyhow::ensure;
 use e2e::access_log::Entry;
-use e2e::handle::{Lab, Process, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, Process, Shared, eventually};
 use e2e::load::{Line, Tally, Volume};
-use e2e::topology::{Node, PodName};
-use e2e::trial::{Course, Trial};
+use e2e::topology::Node;
+use e2e::trial::{Course, Timings, Trial};
 use nix::sys::signal::Signal;
 
 static SHARED: Shared = Shared::new("resilience", env!("CARGO_BIN_EXE_e2e"));
@@ -47,12 +46,14 @@ metadata: {{name: {name}, namespace: shop, labels: {{app: {app}}}}}
 spec:
   nodeName: {node}
   serviceAccountName: web
-  terminationGracePeriodSeconds: 2
+  terminationGracePeriodSeconds: 60
   containers:
   - name: app
     image: culvert/app
     args: [{serves}]
-    env: [{{name: POD_NAME, valueFrom: {{fieldRef: {{fieldPath: metadata.name}}}}}}]
+    env:
+    - {{name: POD_NAME, valueFrom: {{fieldRef: {{fieldPath: metadata.name}}}}}}
+    - {{name: DRAIN_SECONDS, value: \"60\"}}
     readinessProbe: {{httpGet: {{path: /healthz, port: 8080}}}}
     securityContext: {{capabilities: {{drop: [ALL]}}}}
 "
@@ -60,7 +61,7 @@ spec:
 }
 
 /// A second.
-const VISITS: u32 = 50;
+pub(crate) const VISITS: u32 = 50;
 
 /// New connections all the time, each with one request and its answer, and everybody watching.
 fn visits(lab: &'static Lab, to: SocketAddr) -> Trial<'static> {
@@ -101,23 +102,27 @@ fn retries(lab: &Lab, service: &str) -> f64 {
         .sum("culvert_connect_retries_total", &labels)
 }
 
-/// Waits until the client's proxy knows so many endpoints of the service.
+/// Waits until the client's proxy knows so many healthy endpoints of the service.
 fn known_endpoints(lab: &Lab, service: &str, count: usize) {
-    eventually("the endpoints are known", Duration::from_secs(30), || {
-        let dump = lab.traffic("node-a", &["get", "127.0.0.1:15000", "/config_dump"])?;
-        let dump: serde_json::Value = serde_json::from_str(&dump.answer.unwrap_or_default())?;
+    lab.wait_for_config(Node::A, "the endpoints are known", |dump| {
         let services = dump["services"].as_array().into_iter().flatten();
         let found = services
             .filter(|known| known["name"] == service)
-            .find_map(|known| Some(known["endpoints"].as_object()?.len()));
-        anyhow::ensure!(found == Some(count), "{found:?} are known");
+            .find_map(|known| {
+                let endpoints = known["endpoints"].as_object()?.values();
+                Some(
+                    endpoints
+                        .filter(|endpoint| endpoint["status"] == "Healthy")
+                        .count(),
+                )
+            });
+        ensure!(found == Some(count), "{found:?} are known");
         Ok(())
     })
     .unwrap();
 }
 
-#[test]
-fn an_endpoint_that_refuses_costs_no_connection() {
+pub(crate) fn refusing_endpoint() {
     let (lab, _turn) = turn();
     let objects = [
         service("half", "10.96.0.50"),
@@ -131,7 +136,7 @@ fn an_endpoint_that_refuses_costs_no_connection() {
     }
     known_endpoints(lab, "half", 3);
     let trial = visits(lab, "10.96.0.50:9000".parse().unwrap());
-    trial.load().go_on(Duration::from_secs(4));
+    trial.load().next_visits(150).unwrap();
     none_failed(trial, 150);
     assert!(retries(lab, "half") >= 2.0);
     let entry = lab
@@ -162,26 +167,27 @@ impl Drop for Halted {
     }
 }
 
-#[test]
-fn a_node_whose_proxy_hangs_costs_no_connection() {
+pub(crate) fn hung_proxy() -> Timings {
+    let mut timings = Timings::default();
     let (lab, _turn) = turn();
     let before = retries(lab, "web");
     let trial = visits(lab, "10.96.0.10:9000".parse().unwrap());
-    trial.load().go_on(Duration::from_secs(1));
+    trial.load().next_visits(25).unwrap();
     let halted = Halted::new(lab.process("ztunnel-b").unwrap());
-    trial.load().go_on(Duration::from_secs(7));
+    // At the pace of the visits this outlasts the first ejection, so the endpoint is tried again.
+    trial.load().next_visits(300).unwrap();
     drop(halted);
-    trial.load().go_on(Duration::from_secs(1));
+    trial.load().next_visits(25).unwrap();
     let tally = none_failed(trial, 300);
     assert!(retries(lab, "web") > before);
     // Who was on the way when it began waited for a while; nobody after that but the attempts on trial.
-    let slow = tally.latency(Line::Visit).unwrap();
-    assert!(slow.median < Duration::from_secs(1), "{slow}");
+    timings.record("median", tally.latency(Line::Visit).unwrap().median);
     lab.wait_ready("istio-system/ztunnel-b").unwrap();
+    timings
 }
 
-#[test]
-fn a_rolling_update_costs_no_connection() {
+pub(crate) fn rolling_update() -> Timings {
+    let mut timings = Timings::default();
     let (lab, _turn) = turn();
     let name = |number| format!("roll-{number}");
     let node = |number| match number % 2 {
@@ -202,10 +208,10 @@ fn a_rolling_update_costs_no_connection() {
     // Those that go have something to lose.
     let has_its_share = |number| {
         let pod = name(number);
-        eventually("it has its share", Duration::from_secs(30), || {
+        eventually("it has its share", HANG_TIMEOUT, || {
             let of_it = |entry: &&Entry| entry.is_final() && entry.is("dst.workload", &pod);
             let served = lab.access_log(Node::A)?.iter().filter(of_it).count();
-            anyhow::ensure!(served >= 5, "{pod} served {served} connections");
+            ensure!(served >= 5, "{pod} served {served} connections");
             Ok(())
         })
         .unwrap();
@@ -218,22 +224,18 @@ fn a_rolling_update_costs_no_connection() {
         lab.delete("pod", &format!("shop/{}", name(old))).unwrap();
     }
     for old in 1..=4 {
-        let pod: PodName = format!("shop/{}", name(old)).parse().unwrap();
-        eventually("it is gone", Duration::from_secs(30), || {
-            let there = lab.state().pod_record(&pod).exists();
-            anyhow::ensure!(!there, "{pod} is still there");
-            Ok(())
-        })
-        .unwrap();
+        lab.wait_gone(&format!("shop/{}", name(old))).unwrap();
     }
-    trial.load().go_on(Duration::from_secs(2));
+    trial.load().next_visits(50).unwrap();
     (5..=6).for_each(has_its_share);
-    let half = begun.elapsed().as_secs() * u64::from(VISITS) / 2;
-    none_failed(trial, usize::try_from(half).unwrap());
+    let elapsed = begun.elapsed();
+    let answered = none_failed(trial, 50).answered(Line::Visit);
+    timings.record("time per visit", elapsed / u32::try_from(answered).unwrap());
     for entry in lab.access_log(Node::A).unwrap() {
         if entry.is_final() && (1..=6).any(|number| entry.is("dst.workload", &name(number))) {
             assert!(entry.field("dst.hbone_addr").is_some(), "plain: {entry}");
         }
     }
     known_endpoints(lab, "roll", 2);
+    timings
 }

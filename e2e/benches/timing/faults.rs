@@ -1,0 +1,143 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Recovery times after faults, and latency during floods.
+
+#[path = "../../tests/faults/crash.rs"]
+mod crash;
+#[path = "../../tests/faults/deleted.rs"]
+mod deleted;
+#[path = "../../tests/faults/descriptors.rs"]
+mod descriptors;
+#[path = "../../tests/faults/floods.rs"]
+mod floods;
+#[path = "../../tests/faults/ground.rs"]
+mod ground;
+#[path = "../../tests/faults/messages.rs"]
+mod messages;
+#[path = "../../tests/faults/mimicry.rs"]
+mod mimicry;
+#[path = "../../tests/faults/reboot.rs"]
+mod reboot;
+#[path = "../../tests/faults/strangers.rs"]
+mod strangers;
+
+use std::time::Duration;
+
+use e2e::trial::Timings;
+
+/// Four seconds of visits, so that their p99 says something.
+const VISITS: usize = 160;
+
+/// 99 of 100 new connections may take three times as long as before the fault, which is their share of a busy processor,
+/// or as long as a user tolerates.
+fn assert_p99(timings: &Timings, tolerated: Duration) {
+    timings.assert_within("p99", (timings.longest("quiet p99") * 3).max(tolerated));
+}
+
+#[test]
+fn control_plane_killed() {
+    crash::control_plane_killed().assert_within("first connection", Duration::from_secs(20));
+}
+
+#[test]
+fn proxy_killed() {
+    crash::proxy_killed().assert_within("recovery", Duration::from_secs(15));
+}
+
+#[test]
+fn agent_killed() {
+    crash::agent_killed().assert_within("pod start", Duration::from_secs(20));
+}
+
+#[test]
+fn restart_in_any_order() {
+    crash::restart_in_any_order().assert_within("recovery", Duration::from_secs(20));
+}
+
+#[test]
+fn killed_while_starting() {
+    crash::killed_while_starting().assert_within("recovery", Duration::from_secs(30));
+}
+
+#[test]
+fn pod_with_connections() {
+    deleted::pod_with_connections().assert_within("peers notified", Duration::from_secs(10));
+}
+
+#[test]
+fn pod_with_transfers() {
+    deleted::pod_with_transfers().assert_within("transfers ended", Duration::from_secs(10));
+}
+
+#[test]
+fn proxy_out_of_descriptors() {
+    descriptors::proxy_out_of_descriptors().assert_within("recovery", Duration::from_secs(10));
+}
+
+#[test]
+fn control_plane_out_of_descriptors() {
+    descriptors::control_plane_out_of_descriptors()
+        .assert_within("pod start", Duration::from_secs(30));
+}
+
+#[test]
+fn agent_out_of_descriptors() {
+    descriptors::agent_out_of_descriptors().assert_within("pod start", Duration::from_secs(30));
+}
+
+#[test]
+fn frame_floods() {
+    let timings = floods::frame_floods(VISITS);
+    timings.assert_within("flood ended", Duration::from_secs(20));
+    timings.assert_within("released", Duration::from_secs(30));
+    assert_p99(&timings, Duration::from_millis(500));
+}
+
+#[test]
+fn bad_ztunnels() {
+    messages::bad_ztunnels().assert_within("pod start", Duration::from_secs(30));
+}
+
+#[test]
+fn bad_plugins() {
+    messages::bad_plugins().assert_within("pod start", Duration::from_secs(30));
+}
+
+#[test]
+fn bad_agent() {
+    messages::bad_agent().assert_within("pod start", Duration::from_secs(30));
+}
+
+#[test]
+fn bad_xds_clients() {
+    messages::bad_xds_clients().assert_within("pod start", Duration::from_secs(30));
+}
+
+#[test]
+fn bad_control_plane() {
+    let timings = mimicry::bad_control_plane();
+    timings.assert_within("connect", Duration::from_secs(20));
+    timings.assert_within("reconnect", Duration::from_secs(10));
+    timings.assert_within("push accepted", Duration::from_secs(15));
+    timings.assert_within("recovery", Duration::from_secs(20));
+}
+
+#[test]
+fn node_reboot() {
+    let timings = reboot::node_reboot();
+    timings.assert_within("first answer", Duration::from_secs(25));
+    timings.assert_within("recovery", Duration::from_secs(25));
+}
+
+#[test]
+fn bad_handshakes() {
+    strangers::bad_handshakes().assert_within("refusal", Duration::from_secs(5));
+}
+
+#[test]
+fn handshake_flood() {
+    let timings = strangers::handshake_flood(VISITS);
+    timings.assert_within("held", Duration::from_secs(30));
+    timings.assert_within("released", Duration::from_secs(30));
+    // Tens of thousands of connections come and go meanwhile, on the same few cores.
+    assert_p99(&timings, Duration::from_secs(1));
+}

@@ -1,0 +1,15 @@
+// SPDX-License-Identifier: Apache-2.0
+//! How soon clients notice that an east-west gateway is gone, and that it is back.
+
+#[allow(dead_code, reason = "shared with the test suite")]
+#[path = "../../tests/networks/fixture.rs"]
+mod fixture;
+
+use std::time::Duration;
+
+#[test]
+fn gateway_restart() {
+    let timings = fixture::gateway_restart();
+    timings.assert_within("reset", Duration::from_secs(2));
+    timings.assert_within("recovery", Duration::from_secs(10));
+}

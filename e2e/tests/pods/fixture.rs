@@ -1,0 +1,164 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Pod manifests, access log look-ups, and the scenario that the timing benchmark shares.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use e2e::access_log::Entry;
+use e2e::handle::{HANG_TIMEOUT, Lab, eventually};
+use e2e::topology::Node;
+use e2e::traffic::{Outcome, Report};
+use e2e::trial::Timings;
+
+/// A pod of the namespace `shop`.
+pub(crate) struct Pod<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) account: &'a str,
+    pub(crate) node: Node,
+    pub(crate) annotations: &'a str,
+    pub(crate) containers: &'a str,
+}
+
+impl Pod<'_> {
+    pub(crate) fn manifest(&self) -> String {
+        let Self {
+            name,
+            account,
+            node,
+            annotations,
+            containers,
+        } = self;
+        format!(
+            "apiVersion: v1
+kind: Pod
+metadata: {{name: {name}, namespace: shop, labels: {{app: {name}}}, annotations: {{{annotations}}}}}
+spec:
+  nodeName: {node}
+  serviceAccountName: {account}
+  terminationGracePeriodSeconds: 1
+  containers:
+{containers}---
+"
+        )
+    }
+}
+
+/// Asks for an address by its last part.
+pub(crate) fn at_host(host: u8) -> String {
+    format!("lab.culvert/host: \"{host}\"")
+}
+
+pub(crate) const SERVER: &str = "  - name: app
+    image: culvert/app
+    env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
+    readinessProbe: {httpGet: {path: /healthz, port: 8080}}
+    securityContext: {capabilities: {drop: [ALL]}}
+";
+
+/// The last line about each of these connections in the log of the node that they were opened on.
+pub(crate) fn outbound(lab: &Lab, node: Node, reports: &[&Report]) -> anyhow::Result<Vec<Entry>> {
+    let log = lab.access_log(node)?;
+    let of = |report: &&Report| {
+        let entry = log
+            .iter()
+            .rev()
+            .find(|entry| entry.is_final() && entry.source() == report.local);
+        entry
+            .cloned()
+            .with_context(|| format!("no line about {report:?}"))
+    };
+    reports.iter().map(of).collect()
+}
+
+pub(crate) fn identity(account: &str) -> Option<String> {
+    Some(format!("spiffe://cluster.local/ns/shop/sa/{account}"))
+}
+
+/// A pod is replaced by one of the same name, account and address while the control plane is down.
+pub(crate) fn replaced_pod(lab: &Lab) -> Timings {
+    let mut timings = Timings::default();
+    let pod = Pod {
+        name: "twin",
+        account: "web",
+        node: Node::B,
+        annotations: &at_host(201),
+        containers: SERVER,
+    };
+    let start = || {
+        lab.apply(&pod.manifest()).unwrap();
+        lab.wait_ready("shop/twin").unwrap()
+    };
+    let first = start();
+    lab.wait_for_mesh_member("shop/twin").unwrap();
+    let echo = |from: &str, to: SocketAddr| lab.traffic(from, &["echo", &to.to_string()]);
+    let (own, other) = (
+        lab.v4("shop/twin", 9000).unwrap(),
+        lab.v4("shop/web-a", 9000).unwrap(),
+    );
+    let speaks = |from, to| {
+        eventually(&format!("{from} speaks to {to}"), HANG_TIMEOUT, || {
+            let report = echo(from, to)?;
+            ensure!(report.is_done(), "{report:?}");
+            Ok(report)
+        })
+        .unwrap()
+    };
+    speaks("shop/client", own);
+    speaks("shop/twin", other);
+
+    // The next one differs in nothing but its UID, and the control plane is not there to tell of it.
+    lab.hold_down("istiod-lite").unwrap();
+    lab.delete("pod", "shop/twin").unwrap();
+    lab.wait_gone("shop/twin").unwrap();
+    let second = start();
+    assert_eq!(second.addresses, first.addresses);
+    let why = format!(
+        "the node agent handed over pod shop/twin with UID {}, but the mesh speaks of the one with UID {}",
+        second.uid, first.uid
+    );
+    let denied = |from: &str, to: SocketAddr| {
+        let reports = lab
+            .require_denied(from, &["echo", &to.to_string()])
+            .unwrap();
+        assert!(
+            reports
+                .iter()
+                .all(|report| report.outcome == Outcome::Reset),
+            "{reports:?}"
+        );
+        reports
+    };
+    let refused = denied("shop/twin", other).remove(0);
+    timings.record("refusal", Duration::from_millis(refused.milliseconds));
+    let entries = eventually("the access log", HANG_TIMEOUT, || {
+        outbound(lab, Node::B, &[&refused])
+    });
+    let entry = entries.unwrap().remove(0);
+    assert_eq!(entry.error().as_deref(), Some(&*why), "{entry}");
+    denied("shop/client", own);
+    eventually("the other side says the same", HANG_TIMEOUT, || {
+        let log = lab.access_log(Node::B)?;
+        let told = |entry: &Entry| {
+            entry.is("direction", "inbound") && entry.error().as_deref() == Some(&*why)
+        };
+        ensure!(log.iter().any(told), "{:?}", log.last());
+        Ok(())
+    })
+    .unwrap();
+    let flagged = [("response_flags", "OTHER_POD")];
+    let metrics = lab.metrics(Node::B).unwrap();
+    assert!(metrics.sum("istio_tcp_connections_failed_total", &flagged) >= 2.0);
+
+    lab.let_start("istiod-lite").unwrap();
+    speaks("shop/client", own);
+    let report = speaks("shop/twin", other);
+    let entries = eventually("the access log", HANG_TIMEOUT, || {
+        outbound(lab, Node::B, &[&report])
+    });
+    let entry = entries.unwrap().remove(0);
+    assert_eq!(entry.field("src.identity"), identity("web"), "{entry}");
+    lab.delete("pod", "shop/twin").unwrap();
+    lab.wait_gone("shop/twin").unwrap();
+    timings
+}
