@@ -488,4 +488,6 @@ fn serial() -> SerialNumber {
 }
 
 #[cfg(test)]
+mod format_v1;
+#[cfg(test)]
 mod tests;
