@@ -42,3 +42,6 @@ pub mod preflight;
 pub mod processes;
 pub mod state;
 pub mod taint;
+
+#[cfg(test)]
+mod format_v1;
