@@ -9,6 +9,7 @@ mod clock;
 mod conditions;
 mod controllers;
 mod deploy;
+mod format_v1;
 mod ground;
 mod helm;
 mod kinds;
