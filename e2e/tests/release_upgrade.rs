@@ -1,0 +1,574 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Upgrades a running lab from the released programs to the current ones, one component at a time, under L4 and L7 traffic.
+//!
+//! `.ci/full upgrade` builds the release and names its programs in `RELEASED_BIN_DIR`. The lab starts every program through
+//! a symbolic link; a step switches one link and replaces one process.
+//!
+//! No new connection and no request may fail. Established L4 connections must last through all steps: a replaced ztunnel
+//! carries them until they end. Only a replaced waypoint closes connections, and only between two requests.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+use e2e::clients::Client;
+use e2e::environment::Environment;
+use e2e::handle::{
+    Access, HANG_TIMEOUT, Lab, Process, STRICT_POLICY, Start, eventually, every_attempt, proxy_of,
+};
+use e2e::load::{Line, Volume, What, now};
+use e2e::state::{Disks, write_json};
+use e2e::topology::{Layout, Node};
+use e2e::traffic::{Outcome, Report};
+use e2e::trial::{Course, Trial};
+use e2e::waypoints::Waypoint;
+use e2e::{binaries, deploy};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use tempfile::TempDir;
+
+const E2E: &str = env!("CARGO_BIN_EXE_e2e");
+
+const WAYPOINT: Waypoint = Waypoint {
+    namespace: "shop",
+    name: "wp",
+    node: Node::A,
+    serves: "service",
+    number: 70,
+};
+
+/// A service behind the waypoint, closed to the stranger.
+const L7_OBJECTS: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: {name: api, namespace: shop, labels: {app: api}}
+spec:
+  nodeName: node-b
+  serviceAccountName: web
+  containers:
+  - name: app
+    image: culvert/app
+    args: [web, http]
+    readinessProbe: {httpGet: {path: /healthz, port: 8080}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: api, namespace: shop, labels: {istio.io/use-waypoint: wp}}
+spec:
+  selector: {app: api}
+  clusterIP: 10.96.0.71
+  clusterIPs: [10.96.0.71]
+  ports:
+  - {name: http, port: 80, targetPort: 8090}
+  - {name: grpc, port: 81, targetPort: 8090}
+---
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: api-denies-stranger, namespace: shop}
+spec:
+  targetRefs: [{group: "", kind: Service, name: api}]
+  action: DENY
+  rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/stranger]}}]}]
+"#;
+const HTTP: &str = "10.96.0.71:80";
+const GRPC: &str = "10.96.0.71:81";
+
+const VOLUME: Volume = Volume {
+    rate: 64 << 10,
+    visits: 10,
+    ..Volume::USUAL
+};
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    ControlPlane,
+    NodeAgent(Node),
+    /// Both nodes share one plugin program. Between the two agents, each plugin meets an agent of the other version.
+    CniPlugin,
+    Ztunnel(Node),
+    Waypoint,
+}
+
+const STEPS: [Step; 7] = [
+    Step::ControlPlane,
+    Step::NodeAgent(Node::A),
+    Step::CniPlugin,
+    Step::NodeAgent(Node::B),
+    Step::Ztunnel(Node::A),
+    Step::Ztunnel(Node::B),
+    Step::Waypoint,
+];
+
+#[test]
+fn a_mesh_on_a_manifest_directory_is_upgraded_under_traffic() -> Result<()> {
+    upgrade(Source::Directory)
+}
+
+#[test]
+fn a_mesh_on_an_api_server_is_upgraded_under_traffic() -> Result<()> {
+    upgrade(Source::ApiServer)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Directory,
+    ApiServer,
+}
+
+fn upgrade(source: Source) -> Result<()> {
+    let programs = Programs::released()?;
+    let start = Start {
+        name: format!("release-{source:?}-{}", std::process::id()),
+        executable: E2E.into(),
+        bin_dir: programs.links.path().to_owned(),
+        manifests: None,
+        layout: Layout::OneCluster,
+        keep: false,
+        disks: Disks::Shared,
+        api_server: source == Source::ApiServer,
+    };
+    let lab = Lab::start(&Environment::of_process(), &start, |_progress| {})?;
+    run_steps(&lab, &programs, source).or_else(|error| {
+        lab.keep_files()?;
+        Err(error.context(format!("logs: {}", lab.state().logs().display())))
+    })
+}
+
+fn run_steps(lab: &Access, programs: &Programs, source: Source) -> Result<()> {
+    let mut mesh = Mesh::prepare(lab, programs, source)?;
+    let released: Vec<Process> = mesh.running.values().map(|(process, _)| *process).collect();
+    let course = Course {
+        from: "shop/client",
+        to: vec![lab.v4("shop/web-b", 9000)?, lab.v4("shop/web-a", 9000)?],
+        volume: VOLUME,
+    };
+    let trial = Trial::begin(lab, &course)?;
+    let mut clients = L7Clients::start(lab)?;
+    mesh.check(&trial, 0).context("before the upgrade")?;
+
+    for (number, step) in (1..).zip(STEPS) {
+        let mut run = || {
+            let denials = denied_during(lab, || mesh.upgrade(step))?;
+            // The next clients start before these stop, so L7 traffic has no gap.
+            let previous = std::mem::replace(&mut clients, L7Clients::start(lab)?);
+            mesh.check(&trial, number)?;
+            if matches!(step, Step::CniPlugin) {
+                let calls = fs::read_to_string(programs.plugin_calls())?;
+                ensure!(calls.contains("ADD") && calls.contains("DEL"), "{calls}");
+            }
+            let requests = previous.stop()?;
+            println!(
+                "{source:?}, {step:?}: {requests} L7 requests succeeded, {denials} attempts were \
+                 denied; {} L4 connections have succeeded so far",
+                trial.load().so_far().answered(Line::Visit)
+            );
+            anyhow::Ok(())
+        };
+        run().with_context(|| format!("upgrading {step:?}"))?;
+    }
+
+    clients.stop()?;
+    let verdict = trial.end()?;
+    verdict.check()?;
+    let failures = verdict.traffic.failures();
+    ensure!(failures.is_empty(), "{failures:?}");
+    for (line, count) in [
+        (Line::Transfer, VOLUME.transfers),
+        (Line::Talk, VOLUME.talks),
+    ] {
+        let events = verdict.traffic.events.iter();
+        let ends = events
+            .filter(|event| event.line == line && matches!(event.what, What::Ended { .. }))
+            .count();
+        ensure!(
+            ends == count as usize,
+            "{count} of {line:?} took {ends} connections"
+        );
+    }
+    released.into_iter().try_for_each(wait_for_exit)
+}
+
+/// The two sets of programs, and the links by which the lab starts them.
+struct Programs {
+    released: PathBuf,
+    current: PathBuf,
+    links: TempDir,
+}
+
+impl Programs {
+    /// Every link leads to the released program.
+    #[expect(clippy::disallowed_methods, reason = "this test's only setting")]
+    fn released() -> Result<Self> {
+        let released = std::env::var_os("RELEASED_BIN_DIR").context(
+            "RELEASED_BIN_DIR is not set: it names the directory of the released programs; \
+             `.ci/full upgrade` builds them and runs this test",
+        )?;
+        let programs = Self {
+            released: std::path::absolute(released)?,
+            current: binaries::build(&Environment::of_process(), Path::new(E2E))?,
+            links: tempfile::tempdir()?,
+        };
+        for name in binaries::PROGRAMS {
+            let released = programs.released.join(name);
+            ensure!(
+                !same_file(&released, &programs.current.join(name))?,
+                "RELEASED_BIN_DIR holds the current {name}"
+            );
+            symlink(released, programs.links.path().join(name))?;
+        }
+        Ok(programs)
+    }
+
+    /// Points a link at the current program, atomically, and returns that program.
+    fn switch(&self, name: &str) -> Result<PathBuf> {
+        let (current, link) = (self.current.join(name), self.links.path().join("next"));
+        symlink(&current, &link)?;
+        fs::rename(link, self.links.path().join(name))?;
+        Ok(current)
+    }
+
+    /// A plugin process is too short-lived for `/proc`, so a script records each call and then runs the current program.
+    fn switch_plugin(&self) -> Result<()> {
+        let script = self.links.path().join("next");
+        let (calls, current) = (self.plugin_calls(), self.current.join("redirect-cni"));
+        let text = format!("#!/bin/sh\necho $CNI_COMMAND >> {calls:?}\nexec {current:?}\n");
+        fs::write(&script, text)?;
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+        Ok(fs::rename(script, self.links.path().join("redirect-cni"))?)
+    }
+
+    fn plugin_calls(&self) -> PathBuf {
+        self.links.path().join("plugin-calls")
+    }
+}
+
+fn same_file(first: &Path, second: &Path) -> Result<bool> {
+    let id = |path: &Path| {
+        let file = fs::metadata(path).with_context(|| path.display().to_string())?;
+        anyhow::Ok((file.dev(), file.ino()))
+    };
+    Ok(id(first)? == id(second)?)
+}
+
+/// The lab, and what must be true of it after every step.
+struct Mesh<'a> {
+    lab: &'a Access,
+    programs: &'a Programs,
+    source: Source,
+    /// Each daemon's process, and the program that it must run.
+    running: BTreeMap<String, (Process, PathBuf)>,
+    waypoint: String,
+    roots: String,
+}
+
+impl<'a> Mesh<'a> {
+    /// Adds the waypoint and its service, and waits until every proxy has its configuration.
+    fn prepare(lab: &'a Access, programs: &'a Programs, source: Source) -> Result<Self> {
+        if source == Source::ApiServer {
+            create_agent_daemon_set(lab)?;
+        }
+        lab.apply(L7_OBJECTS)?;
+        lab.wait_ready("shop/api")?;
+        let waypoint = WAYPOINT.deploy(lab)?;
+        lab.wait_for_ready_pods()?;
+        lab.wait_for_policy("shop/vault", "shop/vault-clients")?;
+        lab.wait_for_policy("strict/ledger", STRICT_POLICY)?;
+        lab.wait_for_config(Node::A, "the service has its waypoint", |dump| {
+            let mut services = dump["services"].as_array().into_iter().flatten();
+            let service = services.find(|service| service["name"] == "api");
+            ensure!(service.is_some_and(|service| !service["waypoint"].is_null()));
+            Ok(())
+        })?;
+        eventually("the waypoint has its policy", HANG_TIMEOUT, || {
+            let page = "/debug/explain?service=shop/api.shop.svc.cluster.local&port=80\
+                        &source=spiffe://cluster.local/ns/shop/sa/stranger&path=/";
+            let verdict = admin_page(lab, &waypoint, "127.0.0.1:15000", page)?.to_string();
+            ensure!(verdict.contains("api-denies-stranger"), "{verdict}");
+            Ok(())
+        })?;
+        eventually("the service has an endpoint", HANG_TIMEOUT, || {
+            succeeded(lab.traffic("shop/client", &["get", HTTP])?)
+        })?;
+
+        let mut daemons = vec![
+            ("istiod-lite".to_owned(), "istiod-lite"),
+            (waypoint.clone(), "waypoint"),
+        ];
+        for node in Node::ALL {
+            daemons.push((agent_of(node), "redirect"));
+            daemons.push((proxy_of(node).to_owned(), "ztunnel"));
+        }
+        let mut running = BTreeMap::new();
+        for (daemon, program) in daemons {
+            let process = lab.process(&daemon)?;
+            running.insert(daemon, (process, programs.released.join(program)));
+        }
+        Ok(Self {
+            lab,
+            programs,
+            source,
+            running,
+            waypoint,
+            roots: fs::read_to_string(lab.state().root_certificates())?,
+        })
+    }
+
+    fn upgrade(&mut self, step: Step) -> Result<()> {
+        let lab = self.lab;
+        let (daemon, program) = match step {
+            Step::CniPlugin => return self.programs.switch_plugin(),
+            Step::ControlPlane => {
+                let program = self.programs.switch("istiod-lite")?;
+                restart(
+                    lab,
+                    "istiod-lite",
+                    "istiod-lite",
+                    "127.0.0.1:8080",
+                    "/ready",
+                )?;
+                ("istiod-lite".to_owned(), program)
+            }
+            Step::NodeAgent(node) => {
+                let program = self.programs.switch("redirect")?;
+                let agent = agent_of(node);
+                restart(lab, &agent, node.name(), "127.0.0.1:8000", "/readyz")?;
+                (agent, program)
+            }
+            Step::Ztunnel(node) => {
+                let program = self.programs.switch("ztunnel")?;
+                let old = lab.upgrade(proxy_of(node), &[])?;
+                // The released process logs this when the new one has passed its probation.
+                lab.logged(proxy_of(node), &["relieved; what is open is carried"])?;
+                ensure!(old.is_running(), "the old process dropped its connections");
+                (proxy_of(node).to_owned(), program)
+            }
+            Step::Waypoint => {
+                let program = self.programs.switch("waypoint")?;
+                let (old, _) = self.running.remove(&self.waypoint).context("waypoint")?;
+                self.waypoint = self.roll_waypoint()?;
+                wait_for_exit(old)?;
+                (self.waypoint.clone(), program)
+            }
+        };
+        let process = lab.process(&daemon)?;
+        self.running.insert(daemon, (process, program));
+        Ok(())
+    }
+
+    /// Starts another pod of the waypoint, and deletes the old one when that is ready. Returns the new pod.
+    fn roll_waypoint(&self) -> Result<String> {
+        let lab = self.lab;
+        match self.source {
+            Source::Directory => lab.apply(&WAYPOINT.pod_manifest("wp-2", Node::B))?,
+            // The control plane changes the Deployment, and Kubernetes rolls it out.
+            Source::ApiServer => lab.apply(
+                "apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: wp, namespace: shop, labels: {istio.io/waypoint-for: service}}
+spec:
+  gatewayClassName: istio-waypoint
+  infrastructure: {annotations: {example.com/upgraded: 'true'}}
+  listeners: [{name: mesh, port: 15008, protocol: HBONE, allowedRoutes: {namespaces: {from: All}}}]
+",
+            )?,
+        };
+        let new = eventually("the waypoint has another pod", HANG_TIMEOUT, || {
+            let pods = lab.state().pods()?;
+            let mut names = pods.iter().map(|record| record.pod.to_string());
+            let new = names.find(|name| name.starts_with("shop/wp-") && *name != self.waypoint);
+            new.context("there is none")
+        })?;
+        lab.wait_ready(&new)?;
+        if self.source == Source::Directory {
+            lab.delete("pod", &self.waypoint)?;
+        }
+        Ok(new)
+    }
+
+    fn check(&self, trial: &Trial<'_>, number: usize) -> Result<()> {
+        let lab = self.lab;
+        every_attempt(|| stranger_is_denied(lab))?;
+        for node in Node::ALL {
+            new_pod_joins(lab, node, number).with_context(|| format!("a new pod on {node}"))?;
+        }
+
+        let roots = fs::read_to_string(lab.state().root_certificates())?;
+        ensure!(roots == self.roots, "the CA root changed to {roots}");
+        let problems = admin_page(lab, "istiod-lite", "127.0.0.1:8080", "/debug/problems")?;
+        ensure!(problems["source"] == Value::Array(vec![]), "{problems}");
+
+        let (load, since) = (trial.load(), now());
+        load.wait_for_visits(since, 10, HANG_TIMEOUT)?;
+        load.wait_for_connections(since, HANG_TIMEOUT)?;
+        let traffic = load.so_far();
+        ensure!(traffic.failures().is_empty(), "{:?}", traffic.failures());
+
+        for (daemon, (process, program)) in &self.running {
+            ensure!(lab.process(daemon)? == *process, "{daemon} was restarted");
+            let executable = PathBuf::from(format!("/proc/{}/exe", process.pid));
+            ensure!(
+                same_file(&executable, program)?,
+                "{daemon} runs {:?}, not {program:?}",
+                fs::read_link(&executable)?
+            );
+        }
+        Ok(())
+    }
+}
+
+/// A node agent that stops and finds no DaemonSet uninstalls itself. The lab runs no DaemonSet controller, so no pods appear.
+fn create_agent_daemon_set(lab: &Access) -> Result<()> {
+    let daemon_set = deploy::objects()?.into_iter().find(|object| {
+        object["kind"] == "DaemonSet" && object["metadata"]["name"] == "istio-cni-node"
+    });
+    let file = lab.state().root().join("daemon-set.json");
+    write_json(&file, &daemon_set.context("the node agent's DaemonSet")?)?;
+    let mut kubectl = lab.command(&["exec", "node-a", "--"]);
+    kubectl.arg(Client::Kubectl.path()?).arg("create");
+    kubectl.arg("--kubeconfig").arg(lab.state().kubeconfig());
+    let output = kubectl.arg("--filename").arg(file).output()?;
+    ensure!(output.status.success(), "kubectl: {output:?}");
+    Ok(())
+}
+
+fn agent_of(node: Node) -> String {
+    format!("istio-cni-{node}")
+}
+
+/// Stops a daemon as a kubelet does. The lab starts it again; waits until its readiness page answers in `place`.
+fn restart(lab: &Access, daemon: &str, place: &str, address: &str, page: &str) -> Result<()> {
+    let old = lab.process(daemon)?;
+    old.signal(Signal::SIGTERM)?;
+    wait_for_exit(old)?;
+    eventually(&format!("{daemon} is ready"), HANG_TIMEOUT, || {
+        lab.process(daemon)?;
+        succeeded(lab.traffic(place, &["get", address, page])?)
+    })
+}
+
+fn wait_for_exit(process: Process) -> Result<()> {
+    eventually("the released process exits", HANG_TIMEOUT, || {
+        ensure!(!process.is_running(), "{process:?} still runs");
+        Ok(())
+    })
+}
+
+fn succeeded(report: Report) -> Result<()> {
+    ensure!(report.is_done(), "{report:?}");
+    Ok(())
+}
+
+fn admin_page(lab: &Access, place: &str, address: &str, page: &str) -> Result<Value> {
+    let report = lab.traffic(place, &["get", address, page])?;
+    ensure!(report.is_done(), "{place}: {page}: {report:?}");
+    Ok(serde_json::from_str(&report.answer.unwrap_or_default())?)
+}
+
+/// One attempt that node B's ztunnel must deny, and one that the waypoint must deny.
+fn stranger_is_denied(lab: &Access) -> Result<()> {
+    let vault = lab.v4("shop/vault", 9000)?.to_string();
+    let l4 = lab.traffic("shop/stranger", &["echo", &vault])?;
+    ensure!(
+        matches!(l4.outcome, Outcome::Reset | Outcome::Closed) && l4.received == 0,
+        "the ztunnel did not deny the stranger: {l4:?}"
+    );
+    let l7 = lab.traffic("shop/stranger", &["get", HTTP])?;
+    ensure!(
+        l7.outcome == Outcome::Failed("status 403".into()),
+        "the waypoint did not deny the stranger: {l7:?}"
+    );
+    Ok(())
+}
+
+/// Requires denial again and again while `step` runs; returns the number of attempts.
+fn denied_during(lab: &Access, step: impl FnOnce() -> Result<()> + Send) -> Result<usize> {
+    std::thread::scope(|scope| {
+        let step = scope.spawn(step);
+        let mut attempts = 0;
+        while !step.is_finished() {
+            stranger_is_denied(lab)?;
+            attempts += 2;
+        }
+        let outcome = step.join();
+        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        Ok(attempts)
+    })
+}
+
+/// Starts a pod with a new identity, which needs a new certificate, and deletes the pod of the step before.
+fn new_pod_joins(lab: &Access, node: Node, number: usize) -> Result<()> {
+    let name = format!("new-{node}-{number}");
+    lab.apply(&format!(
+        "apiVersion: v1
+kind: ServiceAccount
+metadata: {{name: {name}, namespace: strict}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {{name: {name}, namespace: strict}}
+spec:
+  nodeName: {node}
+  serviceAccountName: {name}
+  terminationGracePeriodSeconds: 1
+  containers:
+  - name: app
+    image: culvert/app
+    readinessProbe: {{httpGet: {{path: /healthz, port: 8080}}}}
+"
+    ))?;
+    let pod = format!("strict/{name}");
+    lab.wait_ready(&pod)?;
+    for node in Node::ALL {
+        lab.wait_for_workload(node, &pod, |workload| {
+            workload["protocol"] == "HBONE" && workload["status"] == "Healthy"
+        })?;
+    }
+    // The namespace is STRICT: only mutual TLS gets in.
+    let (ledger, own) = (lab.v4("strict/ledger", 9000)?, lab.v4(&pod, 9000)?);
+    succeeded(lab.traffic(&pod, &["echo", &ledger.to_string()])?)?;
+    succeeded(lab.traffic("shop/client", &["echo", &own.to_string()])?)?;
+    lab.require_denied("outside/legacy", &["echo", &own.to_string()])?;
+
+    let Some(before) = number.checked_sub(1) else {
+        return Ok(());
+    };
+    let previous = format!("strict/new-{node}-{before}");
+    lab.delete("pod", &previous)?;
+    eventually("the previous pod is gone", HANG_TIMEOUT, || {
+        ensure!(lab.pod(&previous).is_err(), "{previous} is still there");
+        Ok(())
+    })
+}
+
+/// HTTP, gRPC and WebSocket clients of the waypoint's service. They stop when their standard input closes.
+struct L7Clients(Vec<(&'static str, Child)>);
+
+impl L7Clients {
+    fn start(lab: &Access) -> Result<Self> {
+        let start = |(protocol, target)| {
+            let arguments = ["traffic", "requests", protocol, target, "--pause", "50"];
+            let mut command = lab.tool("shop/client", &arguments);
+            let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
+            Ok((protocol, command.spawn()?))
+        };
+        let clients = [("http", HTTP), ("grpc", GRPC), ("websocket", HTTP)].map(start);
+        clients.into_iter().collect::<Result<_>>().map(Self)
+    }
+
+    /// Returns the number of requests. Every one must have succeeded.
+    fn stop(self) -> Result<u64> {
+        let mut requests = 0;
+        for (protocol, client) in self.0 {
+            let report: Report = serde_json::from_slice(&client.wait_with_output()?.stdout)?;
+            ensure!(
+                report.is_done() && report.connections > 0,
+                "{protocol}: {report:?}"
+            );
+            requests += report.connections;
+        }
+        Ok(requests)
+    }
+}
