@@ -4,11 +4,11 @@
 use std::sync::OnceLock;
 
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 
-use crate::ground::{PATIENCE, lab, waypoint_entry};
+use crate::ground::{lab, synced, until_gone, waypoint_entry};
 use crate::routes::{ask_of, pod, routed};
 
 /// The authorizer answers 403 where a path says so, and 200 elsewhere.
@@ -23,7 +23,7 @@ data:
       envoyExtAuthzHttp:
         service: judge.guarded.svc.cluster.local
         port: 80
-        timeout: 2s
+        timeout: 60s
 ---
 apiVersion: v1
 kind: Pod
@@ -96,8 +96,8 @@ fn an_authorizer_allows_and_denies_and_without_it_nothing_passes() {
     APPLIED.get_or_init(|| {
         lab().apply(MANIFEST).unwrap();
         lab().wait_ready("guarded/judge").unwrap();
-        eventually("the waypoint asks", PATIENCE, || {
-            is_denied("/status/403/first")?;
+        synced();
+        eventually("the authorizer is reached", HANG_TIMEOUT, || {
             let report = ask("/first")?;
             ensure!(report.is_done(), "{report:?}");
             Ok(())
@@ -109,15 +109,19 @@ fn an_authorizer_allows_and_denies_and_without_it_nothing_passes() {
     assert_eq!(times("judge", "/judged"), "1");
     assert_eq!(times("old", "/judged"), "1");
 
-    is_denied("/status/403/judged").unwrap();
-    assert_eq!(times("judge", "/status/403/judged"), "1");
+    let attempts = every_attempt(|| is_denied("/status/403/judged")).unwrap();
+    assert_eq!(
+        times("judge", "/status/403/judged"),
+        attempts.len().to_string()
+    );
     assert_eq!(times("old", "/status/403/judged"), "0");
     let entry = waypoint_entry("the denial", |entry| entry.is("path", "/status/403/judged"));
     assert!(entry.is("response_flags", "UAEX"), "{entry}");
     assert!(entry.to_string().contains("judge"), "{entry}");
 
     lab().delete("pod", "guarded/judge").unwrap();
-    eventually("nothing passes", PATIENCE, || is_denied("/judged/later")).unwrap();
+    until_gone("guarded/judge");
+    every_attempt(|| is_denied("/judged/later")).unwrap();
     let entry = waypoint_entry("the refusal", |entry| {
         entry.is("path", "/judged/later") && entry.is("response_code", "403")
     });

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::traffic::Outcome;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 
-use crate::ground::{PATIENCE, lab, waypoint_entry};
+use crate::ground::{lab, synced, waypoint_entry};
 use crate::routes::{ask_of, pod};
 
 /// Whom the pod's certificate names ...
@@ -169,13 +169,15 @@ fn sealed() -> &'static Certified {
         ];
         lab.apply(&all.concat()).unwrap();
         lab.wait_ready("guarded/sealed").unwrap();
+        // So that a refusal is not for want of an endpoint.
+        answers(PROVEN, "/ready");
         certified
     })
 }
 
 /// The pod answers, and says whom it was asked for.
 fn answers(to: &str, path: &str) {
-    eventually(&format!("{to} answers"), PATIENCE, || {
+    eventually(&format!("{to} answers"), HANG_TIMEOUT, || {
         let report = ask_of(to, path, None)?;
         ensure!(report.is_done(), "{report:?}");
         ensure!(pod(&report) == "sealed", "{report:?}");
@@ -186,13 +188,13 @@ fn answers(to: &str, path: &str) {
     .unwrap();
 }
 
-/// Nobody answers, and the waypoint says why.
+/// Once the waypoint has what was applied, nobody answers any attempt, and the waypoint says why.
 fn refused(to: &str, path: &str, status: &str, why: &str) {
     let expected = Outcome::Failed(format!("status {status}"));
-    eventually(&format!("{to} is refused"), PATIENCE, || {
+    synced();
+    every_attempt(|| {
         let report = ask_of(to, path, None)?;
         ensure!(report.outcome == expected, "{report:?}");
-        // While its configuration is still arriving it may refuse for another reason.
         let entry = waypoint_entry("the refusal", |entry| {
             entry.is("path", path) && entry.is("response_code", status)
         });
@@ -309,18 +311,22 @@ fn a_policy_goes_by_the_server_that_a_clients_own_tls_asks_for() {
         ];
         lab().traffic("shop/client", &asked)
     };
-    eventually("the server that may be asked for answers", PATIENCE, || {
-        let report = ask(SERVER)?;
-        ensure!(report.is_done() && pod(&report) == "sealed", "{report:?}");
-        // Without the policy it would answer as well.
-        let report = ask(FORBIDDEN)?;
-        ensure!(!report.is_done(), "{report:?}");
-        Ok(())
-    })
+    synced();
+    eventually(
+        "the server that may be asked for answers",
+        HANG_TIMEOUT,
+        || {
+            let report = ask(SERVER)?;
+            ensure!(report.is_done() && pod(&report) == "sealed", "{report:?}");
+            Ok(())
+        },
+    )
     .unwrap();
-    let report = ask(FORBIDDEN).unwrap();
-    let ended = [Outcome::Reset, Outcome::Closed];
-    assert!(ended.contains(&report.outcome), "{report:?}");
+    // Without the policy it would answer as well.
+    for report in every_attempt(|| ask(FORBIDDEN)).unwrap() {
+        let ended = [Outcome::Reset, Outcome::Closed];
+        assert!(ended.contains(&report.outcome), "{report:?}");
+    }
     let entry = waypoint_entry("the denial", |entry| {
         entry.is("dst.hbone_addr", "10.96.0.88:443") && entry.is("response_flags", "DENY")
     });

@@ -4,9 +4,9 @@
 
 use std::sync::OnceLock;
 
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually};
 
-use crate::ground::{PATIENCE, SERVER_ID, lab, waypoint_entry};
+use crate::ground::{SERVER_ID, lab, waypoint_entry};
 use crate::routes::{ask_of, pod, routed};
 
 /// Ports of services are not those of pods, so that who takes the one for the other reaches nobody.
@@ -91,7 +91,7 @@ fn laid_out() {
 /// that it is led to in plain, whoever has it; a pod is led to by a tunnel.
 fn leads_to(path: &str, service: &str, by_hand: bool) {
     laid_out();
-    eventually(&format!("{path} is answered"), PATIENCE, || {
+    eventually(&format!("{path} is answered"), HANG_TIMEOUT, || {
         let report = ask_of(SHELVES, path, None)?;
         anyhow::ensure!(report.is_done() && pod(&report) == "new", "{report:?}");
         Ok(())

@@ -5,12 +5,12 @@
 use std::sync::OnceLock;
 
 use anyhow::ensure;
-use e2e::handle::{Lab, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, eventually};
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 use serde_json::Value;
 
-use crate::ground::{CLIENT_ID, PATIENCE, WAYPOINT_ID, lab, talk};
+use crate::ground::{CLIENT_ID, WAYPOINT_ID, lab, synced, talk};
 
 const MANIFEST: &str = r#"
 apiVersion: v1
@@ -82,9 +82,16 @@ fn kept() -> &'static Lab {
     APPLIED.get_or_init(|| {
         lab.apply(MANIFEST).unwrap();
         lab.wait_ready("guarded/kept").unwrap();
-        eventually("waypoint and node go by the policy", PATIENCE, || {
-            let stranger = ask("shop/stranger", &REQUEST);
-            ensure!(!stranger.is_done(), "{stranger:?}");
+        for policy in [
+            "guarded/kept",
+            "guarded/kept-closed",
+            "guarded/kept-later",
+            STRICT_POLICY,
+        ] {
+            lab.wait_for_policy("guarded/kept", policy).unwrap();
+        }
+        synced();
+        eventually("the pod is reached", HANG_TIMEOUT, || {
             let client = ask("shop/client", &REQUEST);
             ensure!(client.is_done(), "{client:?}");
             Ok(())
@@ -119,13 +126,18 @@ fn a_node_decides_by_the_client_for_whom_the_pods_own_waypoint_speaks() {
                 .is_some_and(|error| error.contains("ALLOW policy guarded/kept"))
     })
     .unwrap();
+    let is_reset = |arguments: &[&str]| {
+        for report in lab.require_denied("shop/stranger", arguments).unwrap() {
+            assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+        }
+    };
     let bytes = ["echo", "10.96.0.78:9000"];
     assert!(ask("shop/client", &bytes).is_done());
-    assert_eq!(ask("shop/stranger", &bytes).outcome, Outcome::Reset);
+    is_reset(&bytes);
     // Who comes without the waypoint is who it is.
     let at = lab.v4("guarded/kept", 9000).unwrap().to_string();
     assert!(ask("shop/client", &["echo", &at]).is_done());
-    assert_eq!(ask("shop/stranger", &["echo", &at]).outcome, Outcome::Reset);
+    is_reset(&["echo", &at]);
 }
 
 fn page(node: &str, path: &str) -> Value {

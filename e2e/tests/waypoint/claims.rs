@@ -5,13 +5,13 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::traffic::{Outcome, Report};
 use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::json;
 
-use crate::ground::{PATIENCE, lab, waypoint_entry};
+use crate::ground::{lab, synced, waypoint_entry};
 use crate::routes::{ask_of, pod, routed};
 
 const ISSUER: &str = "https://issuer.example";
@@ -66,7 +66,8 @@ fn claimed() -> &'static EncodingKey {
         let keys = JwkSet { keys: vec![public] };
         let keys = serde_json::to_string(&keys).unwrap();
         lab().apply(&manifest(&keys)).unwrap();
-        eventually("the waypoint goes by tokens", PATIENCE, || {
+        synced();
+        eventually("the waypoint goes by tokens", HANG_TIMEOUT, || {
             let report = ask("/", &token(&key, "editor", 600))?;
             ensure!(report.is_done() && pod(&report) == "new", "{report:?}");
             Ok(())
@@ -118,9 +119,10 @@ fn a_bad_token_leads_nowhere() {
         ("/claimed/forged", token(&key(), "editor", 600)),
         ("/claimed/over", token(good, "editor", -600)),
     ] {
-        let report = ask(path, &token).unwrap();
         let expected = Outcome::Failed("status 401".to_owned());
-        assert_eq!(report.outcome, expected, "{path}: {report:?}");
+        for report in every_attempt(|| ask(path, &token)).unwrap() {
+            assert_eq!(report.outcome, expected, "{path}: {report:?}");
+        }
         let entry = waypoint_entry("the refusal", |entry| entry.is("path", path));
         assert!(entry.is("response_code", "401"), "{entry}");
         assert!(entry.error().is_some(), "{entry}");

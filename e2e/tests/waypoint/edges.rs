@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::telemetry::Sample;
 use e2e::topology::Node;
 
-use crate::ground::{CLIENT_ID, PATIENCE, WAYPOINT_ID, lab, talk, waypoint_metrics};
+use crate::ground::{CLIENT_ID, WAYPOINT_ID, lab, talk, waypoint_metrics};
 use crate::routes::routed;
 
 /// By which an end of an edge is found.
@@ -71,7 +71,7 @@ fn every_edge_is_reported_once_by_each_and_nobody_in_it_is_unknown() {
         let mut edges = edges.iter();
         edges.any(|edge| labels.map(|label| of(edge, label)) == expected)
     };
-    let edges = eventually("each hop has reported", PATIENCE, || {
+    let edges = eventually("each hop has reported", HANG_TIMEOUT, || {
         // One in ten goes to the other backend.
         talk("shop/client", &["get", "10.96.0.71:80", "/edges"]);
         let edges = edges()?;

@@ -3,15 +3,16 @@
 
 use std::net::SocketAddr;
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use anyhow::{Context as _, ensure};
 use e2e::access_log::{self, Entry};
-use e2e::handle::{Forward, Lab, Shared, Tunnel, eventually};
+use e2e::handle::{Forward, HANG_TIMEOUT, Lab, Shared, Tunnel, eventually};
 use e2e::telemetry::Metrics;
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 use e2e::waypoints::Waypoint;
+use serde_json::Value;
 
 static SHARED: Shared = Shared::new("waypoint", env!("CARGO_BIN_EXE_e2e"));
 
@@ -86,20 +87,99 @@ pub(crate) fn lab() -> &'static Lab {
         for pod in ["guarded/wp", "guarded/server", "guarded/direct"] {
             lab.wait_ready(pod).unwrap();
         }
-        eventually("the client's way leads by the waypoint", PATIENCE, || {
-            let target = lab.v4("guarded/server", 9000)?.to_string();
-            let report = lab.traffic("shop/client", &["echo", &target])?;
-            ensure!(report.is_done(), "{report:?}");
-            let entry = outbound(&report)?;
-            ensure!(entry.is("dst.identity", WAYPOINT_ID), "{entry}");
-            Ok(())
-        })
+        eventually(
+            "the client's way leads by the waypoint",
+            HANG_TIMEOUT,
+            || {
+                let target = lab.v4("guarded/server", 9000)?.to_string();
+                let report = lab.traffic("shop/client", &["echo", &target])?;
+                ensure!(report.is_done(), "{report:?}");
+                let entry = outbound(&report)?;
+                ensure!(entry.is("dst.identity", WAYPOINT_ID), "{entry}");
+                Ok(())
+            },
+        )
         .unwrap();
     });
     lab
 }
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// Waits until the waypoint and both ztunnels have all that was applied or deleted before this call.
+pub(crate) fn synced() {
+    synced_at(&WAYPOINT);
+}
+
+/// The same for any waypoint.
+///
+/// A waypoint's config dump lists the services that it serves, but not their routes and policies. So this applies a marker,
+/// a service of the waypoint and a policy for nobody, and waits for that: each type of resource is sent in order.
+pub(crate) fn synced_at(waypoint: &Waypoint) {
+    static MARKERS: AtomicU8 = AtomicU8::new(1);
+    let number = MARKERS.fetch_add(1, Ordering::Relaxed);
+    let Waypoint {
+        namespace,
+        name: gateway,
+        ..
+    } = waypoint;
+    let name = format!("marker-{number}");
+    let marker = format!(
+        "apiVersion: v1
+kind: Service
+metadata: {{name: {name}, namespace: {namespace}, labels: {{istio.io/use-waypoint: {gateway}}}}}
+spec: {{clusterIP: 10.96.1.{number}, clusterIPs: [10.96.1.{number}], ports: [{{name: http, port: 80}}]}}
+---
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {{name: {name}, namespace: {namespace}}}
+spec: {{selector: {{matchLabels: {{app: nobody}}}}}}
+"
+    );
+    lab().apply(&marker).unwrap();
+    let has_marker = |dump: &Value| {
+        for list in ["services", "policies"] {
+            let mut entries = dump[list].as_array().into_iter().flatten();
+            ensure!(
+                entries.any(|entry| entry["name"] == *name),
+                "{name} is not among its {list}"
+            );
+        }
+        Ok(())
+    };
+    eventually("the waypoint has the marker", HANG_TIMEOUT, || {
+        let dump = dump_of(&waypoint.pod());
+        let served = dump["served"].to_string();
+        ensure!(served.contains(&format!("/{name}.")), "it serves {served}");
+        has_marker(&dump)
+    })
+    .unwrap();
+    for node in Node::ALL {
+        lab()
+            .wait_for_config(node, "the marker", has_marker)
+            .unwrap();
+    }
+}
+
+/// Waits until the waypoint and both ztunnels know these pods as ready, and all else that was applied.
+pub(crate) fn until_known(pods: &[impl AsRef<str>]) {
+    for pod in pods {
+        let ready =
+            |workload: &Value| workload["status"] == "Healthy" && workload["protocol"] == "HBONE";
+        lab()
+            .wait_for_workload(Node::A, pod.as_ref(), ready)
+            .unwrap();
+    }
+    synced();
+}
+
+/// Waits until a deleted pod has ended, and the waypoint and both ztunnels know it.
+pub(crate) fn until_gone(pod: &str) {
+    eventually(&format!("{pod} is gone"), HANG_TIMEOUT, || {
+        ensure!(lab().pod(pod).is_err(), "it is still there");
+        Ok(())
+    })
+    .unwrap();
+    synced();
+}
 
 pub(crate) fn talk(place: &str, arguments: &[&str]) -> Report {
     let report = lab().traffic(place, arguments).unwrap();
@@ -130,7 +210,7 @@ pub(crate) fn waypoint_entry(what: &str, wanted: impl Fn(&Entry) -> bool) -> Ent
 pub(crate) fn waypoint_entry_of(pod: &str, what: &str, wanted: impl Fn(&Entry) -> bool) -> Entry {
     eventually(
         &format!("the waypoint's log shows {what}"),
-        PATIENCE,
+        HANG_TIMEOUT,
         || {
             let entries = access_log::parse(&lab().log(pod)?);
             let found = entries.iter().rev().find(|entry| wanted(entry)).cloned();
@@ -150,8 +230,12 @@ pub(crate) fn waypoint_metrics() -> Metrics {
 }
 
 /// What it believes.
-pub(crate) fn waypoint_dump() -> serde_json::Value {
-    let report = talk("guarded/wp", &["get", "127.0.0.1:15000", "/config_dump"]);
+pub(crate) fn waypoint_dump() -> Value {
+    dump_of("guarded/wp")
+}
+
+fn dump_of(pod: &str) -> Value {
+    let report = talk(pod, &["get", "127.0.0.1:15000", "/config_dump"]);
     serde_json::from_str(&report.answer.unwrap()).unwrap()
 }
 

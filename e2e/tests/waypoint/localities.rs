@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::every_attempt;
 use e2e::traffic::Outcome;
 
-use crate::ground::{PATIENCE, lab, waypoint_entry};
+use crate::ground::{lab, until_gone, until_known, waypoint_entry};
 use crate::routes::{ask_of, pod};
 
 /// With the waypoint, away from it, and one that does not stay; the services that they are behind choose them by labels.
@@ -104,23 +104,19 @@ fn spread_out() {
         for (pod, ..) in PODS {
             lab.wait_ready(&format!("guarded/{pod}")).unwrap();
         }
+        until_known(&PODS.map(|(pod, ..)| format!("guarded/{pod}")));
     });
 }
 
-/// Waits until many requests in a row have come to these pods, each to some.
+/// Many requests in a row come to these pods, each to some, and to no other.
 fn comes_to(to: &str, path: &str, expected: &[&str]) {
     let expected: BTreeSet<String> = expected.iter().map(|&pod| pod.to_owned()).collect();
-    eventually(&format!("{to} comes to {expected:?}"), PATIENCE, || {
-        let mut seen = BTreeSet::new();
-        for at in 0..MANY {
-            let report = ask_of(to, &format!("{path}/{at}"), None)?;
-            ensure!(report.is_done(), "{report:?}");
-            seen.insert(pod(&report));
-        }
-        ensure!(seen == expected, "{seen:?} were asked");
-        Ok(())
-    })
-    .unwrap();
+    let asked = (0..MANY).map(|at| {
+        let report = ask_of(to, &format!("{path}/{at}"), None).unwrap();
+        assert!(report.is_done(), "{report:?}");
+        pod(&report)
+    });
+    assert_eq!(asked.collect::<BTreeSet<_>>(), expected, "{to}");
 }
 
 #[test]
@@ -135,10 +131,10 @@ fn a_setting_of_localities_keeps_requests_near_or_sends_them_away() {
 #[test]
 fn a_place_without_endpoints_gets_no_request_and_no_other_place_its_share() {
     spread_out();
-    // Until the waypoint knows of endpoints it refuses for that reason.
+    // It does not refuse for want of endpoints.
     comes_to(SENT_AWAY, "/known", &["far"]);
     let expected = Outcome::Failed("status 503".to_owned());
-    eventually("requests are refused", PATIENCE, || {
+    every_attempt(|| {
         let report = ask_of(NOWHERE, "/moon", None)?;
         ensure!(report.outcome == expected, "{report:?}");
         Ok(())
@@ -159,5 +155,6 @@ fn requests_go_further_once_nobody_is_near() {
     spread_out();
     comes_to(LEFT, "/left/before", &["leaving"]);
     lab().delete("pod", "guarded/leaving").unwrap();
+    until_gone("guarded/leaving");
     comes_to(LEFT, "/left/after", &["far"]);
 }

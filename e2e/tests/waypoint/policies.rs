@@ -3,13 +3,12 @@
 
 use std::sync::OnceLock;
 
-use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::every_attempt;
 use e2e::traffic::{Outcome, Report};
 use serde_json::Value;
 
 use crate::ground::{
-    CLIENT_ID, PATIENCE, lab, talk, waypoint_dump, waypoint_entry, waypoint_metrics,
+    CLIENT_ID, lab, synced, talk, waypoint_dump, waypoint_entry, waypoint_metrics,
 };
 
 /// Two services before one server: what is written for the one is not for the other.
@@ -71,14 +70,7 @@ fn judged() {
     let lab = lab();
     APPLIED.get_or_init(|| {
         lab.apply(MANIFEST).unwrap();
-        eventually("the waypoint goes by the policies", PATIENCE, || {
-            let passes = ask("shop/client", "/open", &[]);
-            ensure!(passes.is_done(), "{passes:?}");
-            let denied = ask("shop/client", "/anything", &[]);
-            ensure!(status(&denied) == "status 403", "{denied:?}");
-            Ok(())
-        })
-        .unwrap();
+        synced();
     });
 }
 
@@ -132,17 +124,18 @@ fn requests_pass_by_method_path_principal_header_and_host_and_by_nothing_else() 
             .iter()
             .flat_map(|header| ["--header", header])
             .collect();
-        let report = ask(who, path, &header);
         let expected = if passes {
             Outcome::Done.to_string()
         } else {
             "status 403".into()
         };
-        assert_eq!(
-            status(&report),
-            expected,
-            "{who} {path} {header:?}: {report:?}"
-        );
+        for report in every_attempt(|| Ok(ask(who, path, &header))).unwrap() {
+            assert_eq!(
+                status(&report),
+                expected,
+                "{who} {path} {header:?}: {report:?}"
+            );
+        }
         let told = explained(who, path, header.get(1).copied());
         assert_eq!(told["allowed"], passes, "{who} {path}: {told:#}");
         let why = if passes {
@@ -153,10 +146,12 @@ fn requests_pass_by_method_path_principal_header_and_host_and_by_nothing_else() 
         assert!(told["why"].as_str().unwrap().starts_with(why), "{told:#}");
     }
     // Bytes carry none of what the rules ask for.
-    let bytes = lab()
-        .traffic("shop/client", &["echo", "10.96.0.76:9000"])
-        .unwrap();
-    assert_eq!(bytes.outcome, Outcome::Reset, "{bytes:?}");
+    for bytes in lab()
+        .require_denied("shop/client", &["echo", "10.96.0.76:9000"])
+        .unwrap()
+    {
+        assert_eq!(bytes.outcome, Outcome::Reset, "{bytes:?}");
+    }
     // What is for one service is for no other before the same server.
     let other = lab().traffic("shop/stranger", &["get", "10.96.0.77:80", "/open/secret"]);
     assert!(other.unwrap().is_done());

@@ -7,12 +7,13 @@ use std::process::{Child, ChildStdin, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::access_log;
+use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 use e2e::waypoints::Waypoint;
 
-use crate::ground::{PATIENCE, lab, talk};
+use crate::ground::{lab, synced_at, talk, until_gone, until_known};
 
 const WAYPOINT: Waypoint = Waypoint {
     namespace: "roll",
@@ -77,7 +78,7 @@ metadata: {{name: {name}, namespace: roll, labels: {{app: app}}}}
 spec:
   nodeName: {node}
   serviceAccountName: app
-  terminationGracePeriodSeconds: 3
+  terminationGracePeriodSeconds: 60
   containers:
   - name: app
     image: culvert/app
@@ -94,24 +95,23 @@ fn prepared() {
     let lab = lab();
     APPLIED.get_or_init(|| {
         lab.apply(OBJECTS).unwrap();
-        lab.apply(&WAYPOINT.manifest()).unwrap();
+        // Time enough to drain on a stalled machine; it ends as soon as it has.
+        let waypoint = WAYPOINT.manifest().replace("Seconds: 5\n", "Seconds: 60\n");
+        lab.apply(&waypoint.replace("SECONDS, value: \"5\"", "SECONDS, value: \"60\""))
+            .unwrap();
         lab.apply(&app("app-1", Node::A)).unwrap();
         lab.apply(&app("app-2", Node::B)).unwrap();
         for pod in ["roll/wp", "roll/app-1", "roll/app-2"] {
             lab.wait_ready(pod).unwrap();
         }
-        eventually("the ways are known", PATIENCE, || {
+        until_known(&["roll/wp", "roll/app-1", "roll/app-2"]);
+        synced_at(&WAYPOINT);
+        eventually("the ways are known", HANG_TIMEOUT, || {
             for (kind, target) in [("http", HTTP), ("grpc", GRPC)] {
                 let arguments = ["requests", kind, target, "--times", "1"];
                 let report = lab.traffic("shop/client", &arguments)?;
                 ensure!(report.is_done(), "{report:?}");
             }
-            // By the route, which is known with it.
-            let report = lab.traffic("shop/client", &["get", HTTP, "/slow/600"])?;
-            ensure!(
-                report.outcome == Outcome::Failed("status 504".into()),
-                "{report:?}"
-            );
             Ok(())
         })
         .unwrap();
@@ -166,12 +166,24 @@ impl Drop for Asking {
 fn replace(old: &str, new: &str, manifest: &str) {
     lab().apply(manifest).unwrap();
     lab().wait_ready(&format!("roll/{new}")).unwrap();
+    // As a Deployment's minReadySeconds: the old one stays until the proxies know the new one.
+    until_known(&[format!("roll/{new}")]);
     lab().delete("pod", &format!("roll/{old}")).unwrap();
-    eventually("the old one is gone", PATIENCE, || {
-        ensure!(
-            lab().pod(&format!("roll/{old}")).is_err(),
-            "it is still there"
-        );
+    until_gone(&format!("roll/{old}"));
+}
+
+/// Waits until a pod of the waypoint has served each kind of client 20 times, and once more for each of its two
+/// connections, whose last answer may still be on its way.
+fn until_all_are_served(pod: &str) {
+    eventually(&format!("{pod} serves all clients"), HANG_TIMEOUT, || {
+        let entries = access_log::parse(&lab().log(pod)?);
+        for (path, status) in [("/", "200"), ("/grpc/echo", "200"), ("/ws", "101")] {
+            let served = entries
+                .iter()
+                .filter(|entry| entry.is("path", path) && entry.is("response_code", status));
+            let served = served.count();
+            ensure!(served >= 22, "{path} {status}: {served} times");
+        }
         Ok(())
     })
     .unwrap();
@@ -183,9 +195,11 @@ fn pods_behind_a_waypoint_and_its_own_are_replaced_and_no_request_fails() {
     prepared();
     let clients = [("http", HTTP), ("grpc", GRPC), ("websocket", HTTP)]
         .map(|(what, target)| Asking::start(what, target));
+    until_all_are_served("roll/wp");
     replace("app-1", "app-3", &app("app-3", Node::A));
     replace("app-2", "app-4", &app("app-4", Node::B));
     replace("wp", "wp-2", &WAYPOINT.pod_manifest("wp-2", Node::B));
+    until_all_are_served("roll/wp-2");
     let mut wrong = Vec::new();
     for client in clients {
         let what = client.what;
@@ -199,6 +213,7 @@ fn pods_behind_a_waypoint_and_its_own_are_replaced_and_no_request_fails() {
 
 #[test]
 fn what_applications_say_to_each_other_passes_as_it_is() {
+    let _pods = PODS.lock().unwrap_or_else(PoisonError::into_inner);
     prepared();
     for (what, target) in [
         ("http", HTTP),
@@ -219,7 +234,8 @@ fn who_takes_too_long_is_given_up_and_a_session_stays_where_it_began() {
         let arguments: Vec<&str> = ["get", HTTP, path].iter().chain(more).copied().collect();
         lab().traffic("shop/client", &arguments).unwrap()
     };
-    let late = ask("/slow/1200", &[]);
+    // So late that no stall of the waypoint lets the answer come first.
+    let late = ask("/slow/600000", &[]);
     assert_eq!(
         late.outcome,
         Outcome::Failed("status 504".into()),

@@ -4,11 +4,11 @@
 use std::sync::OnceLock;
 
 use anyhow::{Context as _, ensure};
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 
-use crate::ground::{CLIENT_ID, PATIENCE, lab, talk, waypoint_entry, waypoint_metrics};
+use crate::ground::{CLIENT_ID, lab, talk, until_known, waypoint_entry, waypoint_metrics};
 
 /// A service of the waypoint's, and two that its routes lead to.
 const MANIFEST: &str = r#"
@@ -108,12 +108,7 @@ pub(crate) fn routed() {
         for pod in ["guarded/old", "guarded/new"] {
             lab.wait_ready(pod).unwrap();
         }
-        eventually("the waypoint goes by the route", PATIENCE, || {
-            let report = ask("/", Some("x-version: new"))?;
-            ensure!(report.is_done() && pod(&report) == "new", "{report:?}");
-            Ok(())
-        })
-        .unwrap();
+        until_known(&["guarded/old", "guarded/new"]);
     });
 }
 
@@ -193,7 +188,7 @@ fn what_a_route_mirrors_is_answered_by_one_and_seen_by_both() {
         assert_eq!(pod(&report), "old", "{report:?}");
     }
     for (name, expected) in [("new", "3"), ("old", "3")] {
-        eventually(&format!("{name} was asked"), PATIENCE, || {
+        eventually(&format!("{name} was asked"), HANG_TIMEOUT, || {
             let mut times = 0;
             for at in 0..3 {
                 // In plaintext from its own node: not by way of the waypoint itself.

@@ -3,11 +3,10 @@
 
 use std::sync::OnceLock;
 
-use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::every_attempt;
 use e2e::traffic::{Outcome, Report};
 
-use crate::ground::{PATIENCE, lab, waypoint_entry};
+use crate::ground::{lab, synced, waypoint_entry};
 use crate::routes::{ask_of, pod, routed};
 
 /// Both pods of the routes' tests behind one service, told apart by a label; and one whose requests a plugin should see.
@@ -94,14 +93,7 @@ fn ruled() {
     routed();
     APPLIED.get_or_init(|| {
         lab().apply(MANIFEST).unwrap();
-        eventually("the waypoint goes by the rules", PATIENCE, || {
-            let report = ask_of(BOOKS, "/", Some("x-version: new"))?;
-            ensure!(report.is_done() && pod(&report) == "new", "{report:?}");
-            let report = ask_of(PLUGGED, "/", None)?;
-            ensure!(is_refused(&report), "{report:?}");
-            Ok(())
-        })
-        .unwrap();
+        synced();
     });
 }
 
@@ -149,8 +141,9 @@ fn rules_of_a_virtual_service_answer_fail_rewrite_and_leave_to_others() {
 #[test]
 fn what_a_plugin_should_have_seen_is_refused_with_that_reason() {
     ruled();
-    let report = ask_of(PLUGGED, "/plugged", None).unwrap();
-    assert!(is_refused(&report), "{report:?}");
+    for report in every_attempt(|| ask_of(PLUGGED, "/plugged", None)).unwrap() {
+        assert!(is_refused(&report), "{report:?}");
+    }
     let entry = waypoint_entry("the request", |entry| entry.is("path", "/plugged"));
     let why = entry.to_string();
     assert!(

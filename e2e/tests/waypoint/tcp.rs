@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Bytes that are nobody's business: a pod's waypoint judges who may come and sends them straight on.
 
+use e2e::handle::HANG_TIMEOUT;
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
 
 use crate::ground::{
-    CLIENT_ID, PATIENCE, SERVER_ID, WAYPOINT_ID, direct, lab, outbound, talk, waypoint_dump,
+    CLIENT_ID, SERVER_ID, WAYPOINT_ID, direct, lab, outbound, synced, talk, waypoint_dump,
     waypoint_entry, waypoint_metrics,
 };
 
@@ -152,20 +153,27 @@ metadata: {name: no-strangers, namespace: guarded}
 spec:
   selector: {matchLabels: {gateway.networking.k8s.io/gateway-name: wp}}
   action: DENY
-  rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/stranger]}}]}]
+  rules:
+  - from: [{source: {principals: [cluster.local/ns/shop/sa/stranger]}}]
+    to: [{operation: {ports: ['9000']}}]
 ";
     lab().apply(policy).unwrap();
-    assert_eq!(held.ended(PATIENCE).unwrap().outcome, Outcome::Reset);
+    synced();
+    assert_eq!(held.ended(HANG_TIMEOUT).unwrap().outcome, Outcome::Reset);
     let stranger = "spiffe://cluster.local/ns/shop/sa/stranger";
     let entry = waypoint_entry("what was ended", |entry| {
-        entry.is("src.identity", stranger) && entry.is("response_flags", "DENY")
+        entry.is("src.identity", stranger)
+            && entry.is("dst.hbone_addr", &target.to_string())
+            && entry.is("response_flags", "DENY")
     });
     let error = entry.error().unwrap();
     assert!(error.contains("guarded/no-strangers"), "{error}");
-    let report = lab()
-        .traffic("shop/stranger", &["echo", &target.to_string()])
-        .unwrap();
-    assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+    for report in lab()
+        .require_denied("shop/stranger", &["echo", &target.to_string()])
+        .unwrap()
+    {
+        assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+    }
     talk("shop/client", &["echo", &target.to_string()]);
     lab()
         .delete("authorizationpolicy", "guarded/no-strangers")

@@ -13,10 +13,10 @@ use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::handle::{Tunnel, eventually};
+use e2e::handle::{HANG_TIMEOUT, Tunnel, eventually, every_attempt};
 use e2e::traffic::Report;
 
-use crate::ground::{CLIENT_ID, PATIENCE, lab, waypoint_entry_of};
+use crate::ground::{CLIENT_ID, lab, synced_at, until_known, waypoint_entry_of};
 use objects::{ALL, SVC, WL};
 
 /// Who asks.
@@ -134,10 +134,20 @@ fn prepared() {
         for waypoint in [SVC, WL, ALL] {
             lab.wait_ready(&waypoint.pod()).unwrap();
         }
-        // What is applied last is known once what was applied is.
-        eventually("the ways are known", PATIENCE, || {
+        let pods = objects::PODS
+            .iter()
+            .map(|pod| format!("{}/{}", pod.namespace, pod.name));
+        until_known(
+            &pods
+                .chain([SVC, WL, ALL].map(|waypoint| waypoint.pod()))
+                .collect::<Vec<_>>(),
+        );
+        // The third serves no service, so it can't have a marker.
+        synced_at(&SVC);
+        synced_at(&ALL);
+        eventually("the waypoint of pods serves", HANG_TIMEOUT, || {
             for (caller, to, seen) in ROWS {
-                if let (Mesh, Through(_) | Refused(_)) = (caller, seen) {
+                if let (Mesh, Through(["wl"])) = (caller, seen) {
                     row("/prepared", *caller, *to, *seen)?;
                 }
             }
@@ -174,10 +184,9 @@ fn a_refusal_for_want_of_the_waypoint_is_logged_counted_and_told() {
         metrics.sum("istio_tcp_connections_closed_total", &labels)
     };
     let before = refused();
-    let report = lab()
-        .traffic("outside/legacy", &["get", &target.to_string()])
+    lab()
+        .require_denied("outside/legacy", &["get", &target.to_string()])
         .unwrap();
-    assert!(!report.is_done(), "{report:?}");
     let source = lab().pod("outside/legacy").unwrap().addresses.unwrap().v4;
     let entry = lab()
         .access_entry(node, "the refusal", |entry| {
@@ -231,9 +240,10 @@ fn row(path: &str, caller: Caller, to: To, expected: Seen) -> Result<()> {
             }
         }
         Refused(why) => {
-            let report = ask(path)?;
-            ensure!(!report.is_done(), "{report:?}");
-            eventually("somebody says why", PATIENCE, || {
+            for report in every_attempt(|| ask(path))? {
+                ensure!(!report.is_done(), "{report:?}");
+            }
+            eventually("somebody says why", HANG_TIMEOUT, || {
                 let logs = ["ztunnel-a", "ztunnel-b", "who/svc", "who/wl", "who/all"];
                 for log in logs {
                     if lab().log(log)?.contains(why) {
