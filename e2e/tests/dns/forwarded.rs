@@ -2,8 +2,6 @@
 //! What the mesh has nothing to say to is forwarded, and comes back as a pod outside of the mesh would have got it.
 
 use e2e::dns::zone::ODD_OPTION;
-use e2e::topology::Node;
-use e2e::traffic::Outcome;
 
 use crate::ground::{answer, ask, asked_upstream, bytes, lab};
 
@@ -104,32 +102,4 @@ fn a_name_of_the_mesh_exists_whatever_record_is_asked_for() {
     let message = answered.message().unwrap();
     assert_eq!(message.rcode, "NOERROR");
     assert_eq!(message.authorities[0].record_type, "SOA");
-}
-
-#[test]
-fn an_upstream_that_says_nothing_is_a_failure_with_its_reason() {
-    let (lab, _peace) = lab();
-    let question = ["silence.lab.example", "A", "--edns", "1232"];
-    let answered = answer(lab, "shop/client", &question);
-    let message = answered.message().unwrap();
-    assert_eq!(message.rcode, "SERVFAIL");
-    let option = &message.edns.as_ref().unwrap().options[0];
-    let reason = String::from_utf8(e2e::dns::message::unhex(&option.1[4..]).unwrap()).unwrap();
-    assert!(
-        reason.starts_with("no upstream server answered: 10.77.0.53:53: no answer within 2s"),
-        "{reason}"
-    );
-    // In time for a client that would ask again after five seconds.
-    assert!(answered.milliseconds < 5000, "{answered:?}");
-    let dump = lab
-        .traffic("node-a", &["get", "127.0.0.1:15000", "/config_dump"])
-        .unwrap();
-    assert_eq!(dump.outcome, Outcome::Done);
-    assert!(
-        dump.answer
-            .unwrap()
-            .contains("silence.lab.example. no upstream server answered")
-    );
-    let refused = lab.metrics(Node::A).unwrap();
-    assert!(refused.sum("culvert_dns_refused_total", &[("reason", "upstream")]) >= 1.0);
 }

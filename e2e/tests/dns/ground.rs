@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the tests stand on: the lab with some pods and services more, and who may disturb whom.
 
-use std::sync::{Once, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::time::Duration;
+use std::sync::{Mutex, Once, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use anyhow::ensure;
 use e2e::dns::client::Answered;
 use e2e::dns::message::unhex;
-use e2e::handle::{Lab, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, Shared, eventually};
+use e2e::topology::Node;
 use e2e::traffic::Outcome;
 
 static SHARED: Shared = Shared::new("dns", env!("CARGO_BIN_EXE_e2e"));
@@ -72,13 +72,43 @@ pub(crate) const UNCAPTURED: &str = r#"{ambient.istio.io/dns-capture: "false"}"#
 /// The lab, while nobody disturbs it.
 pub(crate) fn lab() -> (&'static Lab, RwLockReadGuard<'static, ()>) {
     let peace = PEACE.read().unwrap_or_else(PoisonError::into_inner);
-    (populated(), peace)
+    let lab = populated();
+    // The longest that the proxy allows: by default it gives up on a server that is stalled for four seconds.
+    set_resolv_conf(lab, "", "options timeout:10\n");
+    (lab, peace)
 }
 
 /// The lab for a test that breaks something, and mends it before it ends.
 pub(crate) fn lab_alone() -> (&'static Lab, RwLockWriteGuard<'static, ()>) {
     let alone = PEACE.write().unwrap_or_else(PoisonError::into_inner);
     (populated(), alone)
+}
+
+/// Puts lines before and after the nodes' usual resolv.conf, and waits until the proxy of node a has read it.
+pub(crate) fn set_resolv_conf(lab: &Lab, before: &str, after: &str) {
+    static USUAL: OnceLock<String> = OnceLock::new();
+    static WRITING: Mutex<()> = Mutex::new(());
+    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let path = lab.state().resolv_conf();
+    let current = std::fs::read_to_string(&path).unwrap();
+    let wanted = format!("{before}{}{after}", USUAL.get_or_init(|| current.clone()));
+    if wanted == current {
+        return;
+    }
+    let readings = || {
+        lab.log("ztunnel-a")
+            .unwrap()
+            .matches("\"upstream DNS servers\"")
+            .count()
+    };
+    let earlier = readings();
+    // Written in place: the nodes see this very file.
+    std::fs::write(&path, wanted).unwrap();
+    eventually("the proxy has read the file", HANG_TIMEOUT, || {
+        ensure!(readings() > earlier, "not yet");
+        Ok(())
+    })
+    .unwrap();
 }
 
 fn populated() -> &'static Lab {
@@ -93,7 +123,11 @@ fn populated() -> &'static Lab {
         for name in ["names/asker", "names/plain", "names/backend"] {
             lab.wait_ready(name).unwrap();
         }
-        eventually("the names have arrived", Duration::from_secs(10), || {
+        lab.wait_for_workload(Node::A, "names/backend", |backend| {
+            backend["protocol"] == "HBONE" && backend["status"] == "Healthy"
+        })
+        .unwrap();
+        eventually("the names have arrived", HANG_TIMEOUT, || {
             for host in ["api.test", "x.wild.test"] {
                 let answered = ask(lab, "names/asker", &[host]);
                 ensure!(answered.message()?.rcode == "NOERROR", "{answered:?}");
@@ -107,7 +141,8 @@ fn populated() -> &'static Lab {
 
 /// Asks from inside a pod, whatever comes of it.
 pub(crate) fn ask(lab: &Lab, pod: &str, question: &[&str]) -> Answered {
-    let arguments: Vec<&str> = ["resolve"].iter().chain(question).copied().collect();
+    let limit = HANG_TIMEOUT.as_millis().to_string();
+    let arguments = [&["resolve", "--patience", &limit], question].concat();
     lab.answer(pod, &arguments).unwrap()
 }
 

@@ -1,10 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Which pods' DNS is captured.
 
-use std::time::Duration;
-
 use anyhow::ensure;
-use e2e::handle::eventually;
+use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::traffic::Outcome;
 
 use crate::ground::{UNCAPTURED, addresses, answer, ask, asked_upstream, lab, lab_alone, pod};
@@ -44,12 +42,13 @@ fn capture_follows_the_pods_annotation_while_it_runs() {
     let becomes = |annotations: &str, rcode: &str| {
         lab.apply(&pod("asker", "asker", "node-a", annotations))
             .unwrap();
-        eventually("the rules have changed", Duration::from_secs(10), || {
+        let check = || {
             let answered = ask(lab, "names/asker", &["web.shop"]);
             ensure!(answered.message()?.rcode == rcode, "{answered:?}");
             Ok(())
-        })
-        .unwrap();
+        };
+        eventually("the rules have changed", HANG_TIMEOUT, check).unwrap();
+        every_attempt(check).unwrap();
     };
     becomes(UNCAPTURED, "NXDOMAIN");
     becomes("{}", "NOERROR");

@@ -4,18 +4,16 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::environment::Environment;
-use e2e::handle::{Lab, Start, eventually, proxy_of};
+use e2e::handle::{HANG_TIMEOUT, Lab, Start, eventually, proxy_of};
 use e2e::state::Disks;
 use e2e::topology::{Layout, Node};
 use serde_json::Value;
 
-/// The mesh's own manifests, in which proxies ask for short-lived certificates and follow a list.
+/// The mesh's own manifests, in which proxies follow a revocation list.
 const MESH: &str = include_str!("../../manifests/mesh.yaml");
-const LIFETIME: &str = "30s";
 
 static LAB: OnceLock<Result<Lab, String>> = OnceLock::new();
 static TURN: Mutex<()> = Mutex::new(());
@@ -36,6 +34,9 @@ pub(crate) fn turn() -> Turn {
     for node in Node::ALL {
         turn.revoke(node, "");
     }
+    for node in Node::ALL {
+        turn.until_listed(node, 0.0);
+    }
     turn.all_ready();
     turn
 }
@@ -44,16 +45,13 @@ fn start() -> Result<Lab> {
     let environment = Environment::of_process();
     let executable = PathBuf::from(env!("CARGO_BIN_EXE_e2e"));
     let manifests = tempfile::tempdir()?;
-    let more = format!(
-        "    - {{name: SECRET_TTL, value: {LIFETIME}}}
-    - {{name: CRL_PATH, value: $(LAB_NODE_DIR)/ca-crl.pem}}
-    - {{name: LOG_FORMAT, value: json}}"
-    );
+    let more = "    - {name: CRL_PATH, value: $(LAB_NODE_DIR)/ca-crl.pem}
+    - {name: LOG_FORMAT, value: json}";
     let usual = "    - {name: LOG_FORMAT, value: json}";
     ensure!(MESH.contains(usual), "the proxies' manifests have changed");
     std::fs::write(
         manifests.path().join("mesh.yaml"),
-        MESH.replace(usual, &more),
+        MESH.replace(usual, more),
     )?;
     let start = Start {
         name: format!("trust-{}", std::process::id()),
@@ -71,7 +69,7 @@ fn start() -> Result<Lab> {
 impl Turn {
     pub(crate) fn all_ready(&self) {
         for node in Node::ALL {
-            eventually(&format!("{node} is ready"), Duration::from_secs(60), || {
+            eventually(&format!("{node} is ready"), HANG_TIMEOUT, || {
                 self.ready(node)
             })
             .unwrap();
@@ -111,6 +109,7 @@ spec:
         self.lab.apply(&manifest).unwrap();
         let pod = format!("shop/{name}");
         self.lab.wait_ready(&pod).unwrap();
+        self.lab.wait_for_workload(Node::B, &pod, |_| true).unwrap();
         Newcomer {
             lab: self.lab,
             identity: format!("spiffe://cluster.local/ns/shop/sa/{name}"),
@@ -128,6 +127,16 @@ spec:
         let beside = folder.join("ca-crl.new");
         std::fs::write(&beside, pem).unwrap();
         std::fs::rename(&beside, folder.join("ca-crl.pem")).unwrap();
+    }
+
+    /// Waits until the list that a proxy enforces names so many certificates.
+    pub(crate) fn until_listed(&self, node: Node, count: f64) {
+        eventually(&format!("{node} has the list"), HANG_TIMEOUT, || {
+            let listed = self.lab.metrics(node)?.sum("culvert_crl_certificates", &[]);
+            ensure!(listed == count, "it names {listed} certificates");
+            Ok(())
+        })
+        .unwrap();
     }
 
     /// The certificates that a proxy holds for an identity, the leaf first.

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::ensure;
 use e2e::access_log::Entry;
-use e2e::handle::{Held, eventually};
+use e2e::handle::{HANG_TIMEOUT, Held, eventually};
 use e2e::topology::Node;
 use rcgen::{
     CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber,
@@ -15,28 +15,25 @@ use crate::ground::{Newcomer, Turn, turn};
 
 const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
 
-/// A proxy looks each second and takes a change once it has settled.
-const NOTICED: Duration = Duration::from_secs(10);
-
 /// A list of one of the lab's own authorities: `ca` signs workloads, `root` signs it.
-fn list(turn: &Turn, authority: &str, serials: &[String]) -> String {
+fn list(turn: &Turn, authority: &str, serial: &str) -> String {
     let folder = turn.lab.state().istiod().join("ca");
     let text = |name: String| std::fs::read_to_string(folder.join(name)).unwrap();
     let key = KeyPair::from_pem(&text(format!("{authority}-key.pem"))).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&text(format!("{authority}-cert.pem")), key).unwrap();
     let now = SystemTime::now();
-    let revoked = serials.iter().map(|serial| RevokedCertParams {
+    let revoked = RevokedCertParams {
         serial_number: SerialNumber::from_slice(&bytes(serial)),
         revocation_time: now.into(),
         reason_code: None,
         invalidity_date: None,
-    });
+    };
     let params = CertificateRevocationListParams {
         this_update: now.into(),
         next_update: (now + Duration::from_secs(3600)).into(),
         crl_number: SerialNumber::from(1),
         issuing_distribution_point: None,
-        revoked_certs: revoked.collect(),
+        revoked_certs: vec![revoked],
         key_identifier_method: KeyIdMethod::Sha256,
     };
     params.signed_by(&issuer).unwrap().pem().unwrap()
@@ -59,13 +56,12 @@ fn bytes(decimal: &str) -> Vec<u8> {
     bytes
 }
 
-/// A live connection from node a to node b in a tunnel of its own, and the serial numbers that its two ends may have
-/// shown: a renewal may have come in between.
+/// A live connection from node a to node b in a tunnel of its own, and the serial numbers that its two ends have shown.
 struct Live<'l> {
     client: Newcomer<'l>,
     held: Held,
-    of_client: Vec<String>,
-    of_server: Vec<String>,
+    of_client: String,
+    of_server: String,
 }
 
 impl<'l> Live<'l> {
@@ -73,13 +69,10 @@ impl<'l> Live<'l> {
         let client = turn.newcomer(name);
         let leaf =
             |node, identity: &str| turn.certificates(node, identity).unwrap().remove(0).serial;
-        let serials = || [leaf(Node::A, &client.identity), leaf(Node::B, WEB)];
         // So that there is a certificate to be read.
         works(turn, &client).unwrap();
-        let before = serials();
+        let (of_client, of_server) = (leaf(Node::A, &client.identity), leaf(Node::B, WEB));
         let held = turn.lab.hold(&client.pod, turn.echo("shop/web-b")).unwrap();
-        let [of_client, of_server] =
-            [0, 1].map(|end| vec![before[end].clone(), serials()[end].clone()]);
         Self {
             client,
             held,
@@ -115,13 +108,22 @@ fn works(turn: &Turn, client: &Newcomer<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The proxy of `node` has the list of one certificate, and no connection of the client gets through.
+fn is_kept_out(turn: &Turn, node: Node, client: &Newcomer<'_>) {
+    turn.until_listed(node, 1.0);
+    let target = turn.echo("shop/web-b").to_string();
+    turn.lab
+        .require_denied(&client.pod, &["echo", &target])
+        .unwrap();
+}
+
 #[test]
 fn a_revoked_client_is_cut_off_and_kept_out_until_it_has_another_certificate() {
     let turn = turn();
     let before = rejections(&turn, Node::B, "destination");
     let live = Live::new(&turn, "robbed");
     turn.revoke(Node::B, &list(&turn, "ca", &live.of_client));
-    let report = live.held.ended(NOTICED).unwrap();
+    let report = live.held.ended(HANG_TIMEOUT).unwrap();
     assert!(!report.is_done(), "{report:?}");
     let entry = turn
         .lab
@@ -133,8 +135,10 @@ fn a_revoked_client_is_cut_off_and_kept_out_until_it_has_another_certificate() {
     assert!(flagged(&turn, Node::B, "destination") >= 1.0);
     let refused = rejections(&turn, Node::B, "destination");
     assert!(refused > before, "{refused} after {before}");
-    // Its own proxy knows nothing of it; what comes next, within the half of its life, is another one.
-    eventually("the client is back", Duration::from_secs(30), || {
+    is_kept_out(&turn, Node::B, &live.client);
+    // Its own proxy asks for another one once it has the list too.
+    turn.revoke(Node::A, &list(&turn, "ca", &live.of_client));
+    eventually("the client is back", HANG_TIMEOUT, || {
         works(&turn, &live.client)
     })
     .unwrap();
@@ -145,7 +149,7 @@ fn a_revoked_server_is_left_by_its_clients() {
     let turn = turn();
     let live = Live::new(&turn, "careful");
     turn.revoke(Node::A, &list(&turn, "ca", &live.of_server));
-    let report = live.held.ended(NOTICED).unwrap();
+    let report = live.held.ended(HANG_TIMEOUT).unwrap();
     assert!(!report.is_done(), "{report:?}");
     turn.lab
         .access_entry(Node::A, "a revoked server", |entry| {
@@ -154,7 +158,9 @@ fn a_revoked_server_is_left_by_its_clients() {
         .unwrap();
     assert!(flagged(&turn, Node::A, "source") >= 1.0);
     assert!(rejections(&turn, Node::A, "source") >= 1.0);
-    eventually("the server is back", Duration::from_secs(30), || {
+    is_kept_out(&turn, Node::A, &live.client);
+    turn.revoke(Node::B, &list(&turn, "ca", &live.of_server));
+    eventually("the server is back", HANG_TIMEOUT, || {
         works(&turn, &live.client)
     })
     .unwrap();
@@ -170,8 +176,8 @@ fn a_proxy_whose_own_certificate_is_revoked_says_so_and_asks_for_another() {
         chain[index].serial.clone()
     };
     let revoked = serial(0);
-    turn.revoke(Node::A, &list(&turn, "ca", std::slice::from_ref(&revoked)));
-    eventually("another certificate", NOTICED, || {
+    turn.revoke(Node::A, &list(&turn, "ca", &revoked));
+    eventually("another certificate", HANG_TIMEOUT, || {
         ensure!(serial(0) != revoked, "still the revoked one");
         turn.log_has(Node::A, "own certificate is revoked")
     })
@@ -179,8 +185,8 @@ fn a_proxy_whose_own_certificate_is_revoked_says_so_and_asks_for_another() {
     works(&turn, &client).unwrap();
 
     // No other certificate helps while the authority itself is revoked.
-    turn.revoke(Node::A, &list(&turn, "root", &[serial(1)]));
-    eventually("not ready", NOTICED, || {
+    turn.revoke(Node::A, &list(&turn, "root", &serial(1)));
+    eventually("not ready", HANG_TIMEOUT, || {
         let error = turn.ready(Node::A).err().map(|error| error.to_string());
         let told = error.unwrap_or_default();
         ensure!(
@@ -202,21 +208,14 @@ fn a_list_that_cannot_be_read_leaves_in_force_what_was() {
     let turn = turn();
     let live = Live::new(&turn, "unmoved");
     turn.revoke(Node::B, "-----BEGIN X509 CRL-----\nAAAA");
-    eventually("the mistake is named", NOTICED, || {
+    eventually("the mistake is named", HANG_TIMEOUT, || {
         turn.log_has(Node::B, "CRL_PATH: cannot be read")
     })
     .unwrap();
     turn.ready(Node::B).unwrap();
     // A list of another authority, about the very same numbers.
     turn.revoke(Node::B, &list(&turn, "root", &live.of_client));
-    eventually("the list is taken", NOTICED, || {
-        let metrics = turn.lab.metrics(Node::B)?;
-        ensure!(
-            metrics.sum("culvert_crl_certificates", &[]) >= 1.0,
-            "not yet"
-        );
-        Ok(())
-    })
-    .unwrap();
+    turn.until_listed(Node::B, 1.0);
+    works(&turn, &live.client).unwrap();
     assert!(live.held.release().unwrap().is_done(), "nobody was revoked");
 }
