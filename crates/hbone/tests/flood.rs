@@ -2,9 +2,9 @@
 //! What one application does to a shared tunnel, its neighbours must not notice.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use crate::common::{Mesh, ServerSide, config, echo, id, listen, raw, soon};
+use crate::common::backpressure::held;
+use crate::common::{Mesh, ServerSide, config, echo, id, listen, raw, soon, until};
 use bytes::Bytes;
 use hbone::{Config, Meter};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -153,19 +153,18 @@ async fn stalled_streams_do_not_hold_up_their_neighbours() {
         stalled.push((client, relay));
     }
     let block = vec![b'x'; 1 << 20];
-    for (client, _) in &stalled {
-        // Until the whole way to the deaf application is full.
-        let mut still = 0;
-        while still < 5 {
-            match client.try_write(&block) {
-                Ok(_) => still = 0,
-                Err(_) => still += 1,
+    // Until the whole way to the deaf application is full, and the streams hold more than 4 MiB.
+    let mut blocked_rounds = 0;
+    until(|| {
+        blocked_rounds += 1;
+        for (client, _) in &stalled {
+            while client.try_write(&block).is_ok() {
+                blocked_rounds = 0;
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
         }
-    }
-    let held = mesh.meter.sent() - mesh.server.meter.received();
-    assert!(held > 4 << 20, "the streams are stalled: {held}");
+        blocked_rounds >= 5 && held(&mesh) > 4 << 20
+    })
+    .await;
     let (mut client, _relay) = mesh.connect(echo().await).await;
     for _ in 0..50 {
         client.write_all(b"hello").await.unwrap();
@@ -207,6 +206,9 @@ async fn thousands_of_aborted_transfers_leave_the_tunnel_and_its_places_alone() 
     };
     let mesh = Mesh::with(config).await;
     let (listener, talker) = listen().await;
+    // Megabytes in the talker's buffers would cost time and never reach the tunnel.
+    let buffers = socket2::SockRef::from(&listener);
+    buffers.set_send_buffer_size(64 << 10).unwrap();
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
             tokio::spawn(async move { while socket.write_all(&[7; 16_384]).await.is_ok() {} });

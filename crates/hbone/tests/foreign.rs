@@ -34,7 +34,7 @@ impl Ground {
     async fn new() -> Self {
         let mesh = Mesh::with(Config {
             records_per_key: 20,
-            ..Config::default()
+            ..common::config()
         })
         .await;
         let files = tempfile::tempdir().unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::common::{Mesh, echo, hear_again, listen, pattern, soon};
 use hbone::{Config, End, Engine, Side};
 use proptest::prelude::*;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, repeat, sink};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::{TcpListener, TcpStream};
 
 const PAIRS: [(Engine, Engine); 3] = [
@@ -18,7 +18,7 @@ const PAIRS: [(Engine, Engine); 3] = [
 fn with(engine: Engine) -> Config {
     Config {
         engine,
-        ..Config::default()
+        ..crate::common::config()
     }
 }
 
@@ -148,11 +148,19 @@ async fn carry(client: Engine, server: Engine, talks: &[Talk]) {
 
 /// Sends without end until it has heard so much, or the other end has finished.
 async fn pour(socket: &mut TcpStream, until_heard: u64) -> std::io::Result<u64> {
+    // Megabytes in this buffer would cost time and never reach the tunnel.
+    socket2::SockRef::from(&*socket).set_send_buffer_size(64 << 10)?;
     let (read, mut write) = socket.split();
-    let (mut read, mut endless, mut nowhere) = (read.take(until_heard), repeat(7), sink());
+    let (mut read, mut nowhere) = (read.take(until_heard), sink());
+    let endless = async {
+        static BLOCK: [u8; 64 << 10] = [7; _];
+        loop {
+            write.write_all(&BLOCK).await?;
+        }
+    };
     tokio::select! {
         heard = copy(&mut read, &mut nowhere) => heard,
-        said = copy(&mut endless, &mut write) => said,
+        said = endless => said,
     }
 }
 

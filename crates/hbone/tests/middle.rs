@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Mesh, config, echo, id, key, listen, soon, tcp_pair};
+use crate::common::{Mesh, config, echo, id, key, listen, pattern, soon, tcp_pair};
 use bytes::Bytes;
 use hbone::wire::{Authority, ConnectRequest};
 use hbone::{
@@ -118,7 +118,7 @@ async fn expect_reset(socket: &mut TcpStream) {
 async fn bulk_passes_whole_both_ways_at_once_and_is_counted() {
     const BYTES: usize = 5_000_000;
     let mut through = Through::to(echo().await).await;
-    let bytes: Vec<u8> = (0..BYTES).map(|n| (n * 7 + n / 251) as u8).collect();
+    let bytes = pattern(7, BYTES);
     let expected = bytes.clone();
     let (mut reading, mut writing) = through.client.split();
     let write = async {
@@ -127,10 +127,7 @@ async fn bulk_passes_whole_both_ways_at_once_and_is_counted() {
     };
     let mut back = Vec::new();
     let read = reading.read_to_end(&mut back);
-    let ((), read) =
-        tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(write, read) })
-            .await
-            .unwrap();
+    let ((), read) = soon(async { tokio::join!(write, read) }).await;
     read.unwrap();
     assert!(back == expected, "{} bytes came back", back.len());
     let outcome = through.outcome().await;

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::common::{Loopback, ServerSide, config, echo, id, listen, soon, tcp_pair};
+use crate::common::{
+    Loopback, ServerSide, advance, config, echo, id, listen, soon, tcp_pair, until,
+};
 use hbone::wire::{Authority, ConnectRequest};
 use hbone::{
     Behind, BehindError, Config, End, Handler, Incoming, Meter, OpenError, Outcome, Pool, PoolKey,
@@ -21,7 +23,7 @@ use parking_lot::Mutex;
 use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 /// The name by which source, gateway and destination know the service.
@@ -184,12 +186,7 @@ impl Networks {
 
     /// Nothing of a connection is left: no stream in the outer tunnel, no connection at the gateway.
     async fn settled(&self) {
-        soon(async {
-            while self.pool.streams() + self.gateway.open.load(Ordering::SeqCst) > 0 {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        until(|| self.pool.streams() + self.gateway.open.load(Ordering::SeqCst) == 0).await;
     }
 }
 
@@ -489,15 +486,22 @@ async fn a_refusal_tells_which_of_the_two_refused() {
 
 #[tokio::test]
 async fn a_destination_that_never_answers_is_given_up_in_time() {
-    let networks = Networks::with(Config {
-        response_timeout: Duration::from_secs(1),
+    let response_timeout = Duration::from_secs(60);
+    let mut networks = Networks::with(Config {
+        response_timeout,
         ..config()
     })
     .await;
-    let error = networks
-        .open(&["destination"], "hang:1".parse().unwrap())
-        .await
-        .unwrap_err();
+    let mut seen = std::mem::replace(&mut networks.destination.seen, mpsc::unbounded_channel().1);
+    let timeout = async {
+        soon(seen.recv()).await.unwrap();
+        advance(response_timeout).await;
+    };
+    let (opened, ()) = tokio::join!(
+        networks.open(&["destination"], "hang:1".parse().unwrap()),
+        timeout
+    );
+    let error = opened.unwrap_err();
     assert!(
         matches!(
             error,
@@ -513,7 +517,7 @@ async fn a_destination_that_never_answers_is_given_up_in_time() {
 
 #[tokio::test]
 async fn a_caller_that_gives_up_leaves_nothing_behind() {
-    let networks = Networks::new().await;
+    let mut networks = Networks::new().await;
     let behind = Behind {
         to_gateway: ConnectRequest::new(SERVICE.parse().unwrap()),
         expected: Arc::new([id("destination")]),
@@ -522,11 +526,10 @@ async fn a_caller_that_gives_up_leaves_nothing_behind() {
     let open = networks
         .pool
         .open_behind(&networks.key, &networks.dial, behind);
-    assert!(
-        tokio::time::timeout(Duration::from_millis(200), open)
-            .await
-            .is_err()
-    );
+    tokio::select! {
+        opened = open => panic!("{opened:?}"),
+        seen = soon(networks.destination.seen.recv()) => assert!(seen.is_some()),
+    }
     networks.settled().await;
 }
 
@@ -550,8 +553,9 @@ proptest! {
             let sent: Vec<u8> = pieces
                 .iter()
                 .enumerate()
-                .flat_map(|(n, len)| std::iter::repeat_n(n as u8, *len))
-                .collect();
+                .map(|(n, len)| vec![n as u8; *len])
+                .collect::<Vec<_>>()
+                .concat();
             let all = sent.clone();
             let writing = tokio::spawn(async move {
                 let mut rest = &all[..];

@@ -1,26 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Tunnels are shared, bounded, replaced when dead and let go when unused.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use crate::common::{Mesh, ServerSide, config, echo, id, listen, raw, soon};
+use crate::common::{Mesh, ServerSide, advance, config, echo, id, listen, raw, soon, until};
 use futures_util::future::join_all;
 use hbone::wire::ConnectRequest;
-use hbone::{Config, End, OpenError, Pool, TunnelFault};
+use hbone::{Config, End, OpenError, Pool, Stream, TunnelFault};
 use identity::FixedCertificates;
 use identity::testing::Validity;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-/// Waits for what happens in other tasks.
-async fn until(mut what: impl FnMut() -> bool) {
-    soon(async {
-        while !what() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
-}
 
 /// The server has seen its tunnel end in order.
 async fn ended_well(mesh: &mut Mesh) {
@@ -45,25 +36,40 @@ async fn connections_between_the_same_ends_share_a_tunnel() {
     assert_eq!(mesh.pool.streams(), 0);
 }
 
-#[tokio::test]
-async fn what_begins_after_a_certificate_has_expired_is_not_let_into_the_tunnel_that_was() {
-    let (short, long) = (Duration::from_secs(3), Duration::from_secs(3600));
-    for (client, server) in [(short, long), (long, short)] {
+/// A stream to `target` in a mesh where the certificate of one account expires soon, and the time at which it does.
+async fn open_before_expiry(expiring: &str, target: SocketAddr) -> (Mesh, Stream, SystemTime) {
+    let mut lifetime = Duration::from_secs(2);
+    loop {
         let mut mesh = Mesh::new().await;
-        let issue = |account, life| {
-            let validity = Validity::lasting(life);
-            mesh.authority.issue_valid(&id(account), validity)
+        let validity = Validity::lasting(lifetime);
+        let expiry = validity.not_after;
+        let issue = |account| match account == expiring {
+            true => mesh.authority.issue_valid(&id(account), validity),
+            false => mesh.authority.issue(&id(account)),
         };
-        let of_client: FixedCertificates = [issue("client", client)].into_iter().collect();
-        mesh.server = ServerSide::start(config(), issue("server", server)).await;
+        let of_client: FixedCertificates = [issue("client")].into_iter().collect();
+        mesh.server = ServerSide::start(config(), issue("server")).await;
         mesh.pool = Pool::new(config(), Arc::new(of_client));
         mesh.key = crate::common::key(mesh.server.address);
+        let opened = soon(mesh.open(target)).await;
+        // Certificates expire by the system clock, in whole seconds. If the set-up took too long, it needs a longer lifetime.
+        if SystemTime::now() + Duration::from_secs(1) < expiry {
+            return (mesh, opened.unwrap().0, expiry);
+        }
+        lifetime *= 2;
+    }
+}
+
+#[tokio::test]
+async fn what_begins_after_a_certificate_has_expired_is_not_let_into_the_tunnel_that_was() {
+    let cases = ["client", "server"].map(async |expiring| {
         let target = echo().await;
-        let (mut held, _) = soon(mesh.open(target)).await.unwrap();
+        let (mut mesh, mut held, expiry) = open_before_expiry(expiring, target).await;
         // Certificates count in whole seconds, the last one included.
-        tokio::time::sleep(short + Duration::from_secs(1)).await;
+        let left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
+        tokio::time::sleep(left + Duration::from_secs(1)).await;
         let refused = soon(mesh.open(target)).await;
-        assert!(refused.is_err(), "client's {client:?}, server's {server:?}");
+        assert!(refused.is_err(), "the {expiring}'s has expired");
         assert_eq!(mesh.dial.count(), 2);
         let refused = soon(mesh.server.ended.recv()).await.unwrap();
         assert!(refused.is_err());
@@ -74,7 +80,8 @@ async fn what_begins_after_a_certificate_has_expired_is_not_let_into_the_tunnel_
         assert_eq!(&echoed, b"hello");
         drop(held);
         ended_well(&mut mesh).await;
-    }
+    });
+    join_all(cases).await;
 }
 
 #[tokio::test]
@@ -149,7 +156,7 @@ async fn of_the_tunnels_of_a_crowd_the_first_and_the_last_stay() {
     assert_eq!(mesh.pool.tunnels(), 6);
     drop(crowd);
     until(|| mesh.pool.tunnels() == 2).await;
-    tokio::time::sleep(Duration::from_millis(1200)).await;
+    advance(Duration::from_millis(1200)).await;
     assert_eq!(mesh.pool.tunnels(), 2);
 }
 
@@ -372,16 +379,19 @@ async fn a_fresh_tunnel_that_dies_is_not_tried_again() {
 
 #[tokio::test]
 async fn an_unused_tunnel_is_released_and_a_used_one_kept() {
-    let config = Config {
-        pool_unused_release: Duration::from_millis(150),
+    let unused_release = config().pool_unused_release;
+    let mut mesh = Mesh::with(Config {
+        // No PING may cross the release when the clock jumps.
+        ping_interval: unused_release * 10,
         ..config()
-    };
-    let mut mesh = Mesh::with(config).await;
+    })
+    .await;
     let target = echo().await;
     let (stream, _) = soon(mesh.open(target)).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(400)).await;
+    advance(unused_release * 2).await;
     assert_eq!(mesh.pool.tunnels(), 1);
     drop(stream);
+    advance(unused_release).await;
     until(|| mesh.pool.tunnels() == 0).await;
     ended_well(&mut mesh).await;
     let (_stream, info) = soon(mesh.open(target)).await.unwrap();

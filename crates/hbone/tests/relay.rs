@@ -5,26 +5,12 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Mesh, config, echo, listen, soon, tcp_pair};
+use crate::common::{Mesh, config, echo, listen, pattern, soon, tcp_pair};
 use hbone::{Config, End, Meter, Outcome, Side, Stop, relay_tcp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 const MIB: usize = 1024 * 1024;
-
-/// Bytes that don't repeat in any useful period.
-fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut state = seed | 1;
-    let mut bytes = Vec::with_capacity(len + 8);
-    while bytes.len() < len {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        bytes.extend_from_slice(&state.to_le_bytes());
-    }
-    bytes.truncate(len);
-    bytes
-}
 
 async fn expect_reset(socket: &mut TcpStream) {
     let mut rest = Vec::new();
@@ -46,7 +32,7 @@ async fn bytes_sent_come_back_and_are_counted_at_both_ends() {
     let mut mesh = Mesh::new().await;
     let (mut application, relay) = mesh.connect(echo().await).await;
     for size in [1, 2, 255, 256, 300, 5_000, 16_384, 100_000] {
-        let sent = noise(size as u64, size);
+        let sent = pattern(size as u8, size);
         application.write_all(&sent).await.unwrap();
         let mut back = vec![0; size];
         soon(application.read_exact(&mut back)).await.unwrap();
@@ -66,8 +52,8 @@ async fn bytes_sent_come_back_and_are_counted_at_both_ends() {
 async fn bulk_arrives_whole_both_ways_at_once() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
-    let up = Arc::new(noise(1, 9 * MIB + 17));
-    let down = Arc::new(noise(2, 7 * MIB + 3));
+    let up = Arc::new(pattern(1, 9 * MIB + 17));
+    let down = Arc::new(pattern(2, 7 * MIB + 3));
     let server = tokio::spawn({
         let (up, down) = (Arc::clone(&up), Arc::clone(&down));
         async move {
@@ -158,7 +144,7 @@ async fn what_the_application_has_not_read_yet_survives_an_orderly_end() {
         .unwrap();
     let relay = tokio::spawn(async move { stream.relay(captured, &meter, &Stop::new()).await });
     client.shutdown().await.unwrap();
-    let answer = noise(9, 100_000);
+    let answer = pattern(9, 100_000);
     server.write_all(&answer).await.unwrap();
     drop(server);
     assert!(matches!(end_of(relay).await.end, End::Finished));
@@ -414,7 +400,7 @@ async fn a_stream_also_serves_as_reader_and_writer() {
     let mesh = Mesh::new().await;
     let (stream, _) = soon(mesh.open(echo().await)).await.unwrap();
     let (mut read, mut write) = tokio::io::split(stream);
-    let sent = noise(5, 3 * MIB);
+    let sent = pattern(5, 3 * MIB);
     let writer = tokio::spawn({
         let sent = sent.clone();
         async move {
@@ -451,8 +437,8 @@ async fn tcp_relay() -> (TcpStream, TcpStream, tokio::task::JoinHandle<Outcome>)
 #[tokio::test]
 async fn tcp_relay_carries_bulk_both_ways_and_counts_it() {
     let (near, far, relay) = tcp_relay().await;
-    let up = Arc::new(noise(3, 5 * MIB + 1));
-    let down = Arc::new(noise(4, 6 * MIB + 2));
+    let up = Arc::new(pattern(3, 5 * MIB + 1));
+    let down = Arc::new(pattern(4, 6 * MIB + 2));
     let server = tokio::spawn(exchange(far, Arc::clone(&down), Arc::clone(&up)));
     soon(exchange(near, Arc::clone(&up), Arc::clone(&down))).await;
     soon(server).await.unwrap();
@@ -513,8 +499,8 @@ async fn counted_relay() -> (
 }
 
 /// Writes so much that the direction is spliced, and checks that it arrives.
-async fn make_bulk(from: &mut TcpStream, to: &mut TcpStream, seed: u64) -> u64 {
-    let bytes = noise(seed, 24 * MIB + 13);
+async fn make_bulk(from: &mut TcpStream, to: &mut TcpStream, seed: u8) -> u64 {
+    let bytes = pattern(seed, 24 * MIB + 13);
     let mut seen = vec![0; bytes.len()];
     let (written, read) =
         soon(async { tokio::join!(from.write_all(&bytes), to.read_exact(&mut seen)) }).await;
@@ -614,7 +600,7 @@ async fn what_the_kernel_still_holds_when_all_went_well_arrives() {
     let relay = tokio::spawn(async move { stream.relay(captured, &meter, &stop).await });
     let (mut server, _) = listener.accept().await.unwrap();
     application.shutdown().await.unwrap();
-    let answer = noise(7, MIB / 2);
+    let answer = pattern(7, MIB / 2);
     server.write_all(&answer).await.unwrap();
     drop(server);
     // All is over before the application reads its first byte.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Mesh, ServerSide, config, echo, id, key, listen, raw, soon};
+use crate::common::{Mesh, ServerSide, advance, config, echo, id, key, listen, raw, soon};
 use hbone::wire::{Baggage, ConnectRequest, Forwarded, TraceParent, WorkloadKind};
 use hbone::{Config, End, OpenError, Pool, ServeError, TunnelFault};
 use identity::FixedCertificates;
@@ -203,7 +203,7 @@ async fn a_silent_server_fails_the_handshake_in_time() {
 
 #[tokio::test]
 async fn a_closed_port_and_a_time_out_are_told_apart() {
-    let mut mesh = Mesh::with(short(|c| c.connect_timeout = SHORT)).await;
+    let mut mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     drop(listener);
     mesh.key = key(address);
@@ -213,6 +213,7 @@ async fn a_closed_port_and_a_time_out_are_told_apart() {
         }
         other => panic!("{other:?}"),
     }
+    let mesh = Mesh::with(short(|c| c.connect_timeout = SHORT)).await;
     struct Never;
     impl hbone::Dial for Never {
         fn dial(
@@ -241,11 +242,7 @@ async fn an_unanswered_request_times_out_and_gives_its_place_back() {
 
 #[tokio::test]
 async fn a_peer_that_falls_silent_is_given_up() {
-    let client = short(|c| {
-        c.ping_interval = SHORT;
-        c.ping_timeout = SHORT;
-    });
-    let mesh = Mesh::between(client, config()).await;
+    let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     *mesh.dial.instead.lock().unwrap() = Some(address);
     let certificate = mesh.authority.issue(&id("server"));
@@ -265,6 +262,10 @@ async fn a_peer_that_falls_silent_is_given_up() {
         std::future::pending::<()>().await;
     });
     let (mut client, relay) = mesh.connect("10.0.0.1:80".parse().unwrap()).await;
+    // An interval in which the peer was still heard, a silent one, and the wait for the answer to the PING.
+    advance(mesh.config.ping_interval).await;
+    advance(mesh.config.ping_interval).await;
+    advance(mesh.config.ping_timeout).await;
     let outcome = soon(relay).await.unwrap();
     match outcome.end {
         End::Failed { .. } | End::Reset { .. } => {}
@@ -277,13 +278,12 @@ async fn a_peer_that_falls_silent_is_given_up() {
 
 #[tokio::test]
 async fn a_quiet_but_living_peer_is_kept() {
-    let config = short(|c| {
-        c.ping_interval = Duration::from_millis(50);
-        c.ping_timeout = Duration::from_secs(1);
-    });
-    let mesh = Mesh::with(config).await;
+    let mesh = Mesh::new().await;
     let (mut client, _relay) = mesh.connect(echo().await).await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    let (step, timeout) = (mesh.config.ping_interval, mesh.config.ping_timeout);
+    for _ in 0..3 * timeout.as_secs() / step.as_secs() {
+        advance(step).await;
+    }
     client.write_all(b"still").await.unwrap();
     soon(client.read_exact(&mut [0; 5])).await.unwrap();
     assert_eq!(mesh.dial.count(), 1);

@@ -32,7 +32,7 @@ impl Checked {
     async fn new(engine: Engine) -> Self {
         let config = Config {
             engine,
-            ..Config::default()
+            ..crate::common::config()
         };
         let (known_to_client, known_to_server) =
             (Revocation::new(Unheard), Revocation::new(Unheard));

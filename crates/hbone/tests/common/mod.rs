@@ -7,10 +7,12 @@
     reason = "each test file uses the part that it needs"
 )]
 
+pub mod backpressure;
+
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use hbone::wire::{Authority, Baggage, ConnectRequest, MalformedRequest};
@@ -27,6 +29,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
+/// Only guards against a hang.
+const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// For the timeouts of a tunnel, unless one is under test: none fires before [`soon`] does.
+const LONG_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// The configuration under test: what a program of tests is called says with which engine they run.
 pub fn config() -> Config {
     let engine = if env!("CARGO_CRATE_NAME") == "library" {
@@ -36,6 +44,11 @@ pub fn config() -> Config {
     };
     Config {
         engine,
+        certificate_timeout: LONG_TIMEOUT,
+        connect_timeout: LONG_TIMEOUT,
+        handshake_timeout: LONG_TIMEOUT,
+        response_timeout: LONG_TIMEOUT,
+        ping_timeout: LONG_TIMEOUT,
         ..Config::default()
     }
 }
@@ -48,9 +61,27 @@ pub fn id(account: &str) -> SpiffeId {
 
 /// Fails a test that hangs instead of letting it hang.
 pub async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(30), future)
+    tokio::time::timeout(HANG_TIMEOUT, future)
         .await
-        .expect("not done within 30 s")
+        .expect("the test hangs")
+}
+
+/// Waits for what happens in other tasks.
+pub async fn until(mut what: impl FnMut() -> bool) {
+    soon(async {
+        while !what() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+}
+
+/// Moves the runtime's clock forward and lets the tasks whose timers expired run.
+pub async fn advance(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+    tokio::time::sleep(Duration::from_millis(1)).await;
 }
 
 pub async fn listen() -> (TcpListener, SocketAddr) {
@@ -344,15 +375,20 @@ pub async fn echo() -> SocketAddr {
     address
 }
 
-/// Bytes in which none can be missing or misplaced unnoticed.
+/// Bytes in which none can be missing or misplaced unnoticed. At most 25 MiB.
 pub fn pattern(seed: u8, length: usize) -> Vec<u8> {
-    let mut state = u32::from(seed) + 1;
-    (0..length)
-        .map(|_| {
-            state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            (state >> 24) as u8
-        })
-        .collect()
+    // Generated once: unoptimized, a loop over bytes costs more than the tunnel that carries them.
+    static BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let (mut state, mut bytes) = (1_u64, Vec::new());
+        while bytes.len() < 26 << 20 {
+            state ^= state << 13;
+            state ^= state >> 7;
+            state ^= state << 17;
+            bytes.extend_from_slice(&state.to_le_bytes());
+        }
+        bytes
+    });
+    BYTES[usize::from(seed) * 4099..][..length].to_vec()
 }
 
 /// Sends so much to an echo, and hears all of it again.

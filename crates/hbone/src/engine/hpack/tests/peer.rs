@@ -19,7 +19,7 @@ use super::*;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Without waiting for h2 for ever where it refused something.
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
