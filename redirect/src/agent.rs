@@ -236,6 +236,7 @@ impl Agent {
                 let DelRequest {
                     container_id,
                     netns,
+                    timeout_ms,
                 } = request;
                 let netns = netns.and_then(|path| {
                     let path = host_path(&self.parts.host_root, path.as_ref());
@@ -246,7 +247,7 @@ impl Agent {
                     // It was found among the processes.
                     None => Some(sandbox.netns_id()) == netns,
                 });
-                self.leaving.push(Leaving::new(gone, reply));
+                self.leaving.push(Leaving::new(gone, reply, timeout_ms));
             }
             Question::Gc(GcRequest { container_ids }, reply) => {
                 self.forget_sandboxes(|sandbox| {

@@ -12,7 +12,6 @@ pub mod fuzzing;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use serde::Deserialize;
@@ -26,9 +25,6 @@ pub const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// The agent's own pods, which must start while no agent runs.
 const AGENT_POD_PREFIX: &str = "istio-cni-node-";
 
-const ADD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Removal waits for nobody for long.
-const DEL_TIMEOUT: Duration = Duration::from_millis(500);
 const DEFAULT_RUN_DIR: &str = "/var/run/istio-cni";
 const DEFAULT_EXCLUDED: &str = "kube-system";
 
@@ -116,6 +112,10 @@ struct Config {
     exclude_namespaces: Option<Vec<String>>,
     #[serde(default)]
     pod_namespace: Option<String>,
+    #[serde(default)]
+    add_timeout_ms: Option<u32>,
+    #[serde(default)]
+    del_timeout_ms: Option<u32>,
     #[serde(rename = "prevResult", default)]
     previous: Option<Value>,
     #[serde(rename = "cni.dev/valid-attachments", default)]
@@ -259,7 +259,7 @@ fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, C
             "POST",
             plugin_api::ADD,
             &body,
-            ADD_TIMEOUT,
+            plugin_api::add_timeout(config.add_timeout_ms),
         )
         .map_err(|cause| refused(cause.to_string()))?;
         // Istio's agent answers with an empty body.
@@ -281,7 +281,7 @@ fn check(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String,
             "POST",
             plugin_api::CHECK,
             &body,
-            ADD_TIMEOUT,
+            plugin_api::add_timeout(config.add_timeout_ms),
         )
         .map_err(|cause| CniError {
             code: match cause {
@@ -309,6 +309,7 @@ fn del(environment: &BTreeMap<String, String>, stdin: &[u8]) {
     let request = DelRequest {
         container_id: container_id.clone(),
         netns: environment.get("CNI_NETNS").cloned(),
+        timeout_ms: config.del_timeout_ms,
     };
     if let Ok(body) = serde_json::to_vec(&request) {
         _ = ask(
@@ -316,7 +317,7 @@ fn del(environment: &BTreeMap<String, String>, stdin: &[u8]) {
             "POST",
             plugin_api::DEL,
             &body,
-            DEL_TIMEOUT,
+            plugin_api::del_timeout(config.del_timeout_ms),
         );
     }
 }
@@ -329,7 +330,13 @@ fn gc(stdin: &[u8]) -> Result<String, CniError> {
         .map(|attachment| attachment.container_id.clone())
         .collect();
     if let Ok(body) = serde_json::to_vec(&GcRequest { container_ids }) {
-        _ = ask(&config.socket(), "POST", plugin_api::GC, &body, DEL_TIMEOUT);
+        _ = ask(
+            &config.socket(),
+            "POST",
+            plugin_api::GC,
+            &body,
+            plugin_api::del_timeout(config.del_timeout_ms),
+        );
     }
     Ok(String::new())
 }
@@ -341,7 +348,7 @@ fn status(stdin: &[u8]) -> Result<String, CniError> {
         "GET",
         plugin_api::STATUS,
         &[],
-        ADD_TIMEOUT,
+        plugin_api::add_timeout(config.add_timeout_ms),
     )
     .map_err(|cause| CniError {
         code: NOT_AVAILABLE,
@@ -369,6 +376,7 @@ fn request(
         ips: config.previous.as_ref().map(addresses).transpose()?,
         container_id: Some(container_id.to_owned()),
         pod_uid: pod.uid.map(str::to_owned),
+        timeout_ms: config.add_timeout_ms,
     }))
 }
 

@@ -105,6 +105,12 @@ struct Arguments {
         default_value = "02-istio-cni.conflist"
     )]
     owned_cni_config_filename: String,
+    /// Milliseconds that the CNI plugin waits for the agent when a pod starts [default: 5000]
+    #[arg(long, env = "CNI_ADD_TIMEOUT_MS", value_parser = clap::value_parser!(u32).range(1..))]
+    cni_add_timeout_ms: Option<u32>,
+    /// Milliseconds that the CNI plugin waits for the agent when a pod is removed [default: 500]
+    #[arg(long, env = "CNI_DEL_TIMEOUT_MS", value_parser = clap::value_parser!(u32).range(1..))]
+    cni_del_timeout_ms: Option<u32>,
     /// The namespace of the agent's own pods, which wait for no agent
     #[arg(long, env = "POD_NAMESPACE", default_value = "istio-system")]
     pod_namespace: String,
@@ -230,11 +236,17 @@ impl Config {
             .map(|name| name.trim().to_owned())
             .filter(|name| !name.is_empty())
             .collect();
-        let entry = conflist::entry(
+        let mut entry = conflist::entry(
             &arguments.run_dir,
             &excluded_namespaces,
             &arguments.pod_namespace,
         );
+        if let Some(timeout) = arguments.cni_add_timeout_ms {
+            entry["add_timeout_ms"] = timeout.into();
+        }
+        if let Some(timeout) = arguments.cni_del_timeout_ms {
+            entry["del_timeout_ms"] = timeout.into();
+        }
         let place = match arguments.owned_cni_config {
             true => Place::Own,
             false => Place::Chained,
@@ -244,6 +256,7 @@ impl Config {
             bin_dir: arguments.cni_bin_dir,
             plugin: arguments.cni_plugin,
             wanted: Wanted { place, own, entry },
+            check_interval: install::CHECK_INTERVAL,
         });
         Ok(Self {
             source,

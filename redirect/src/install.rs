@@ -33,8 +33,8 @@ const MAX_FILE: u64 = 1024 * 1024;
 const MAX_FILES: usize = 256;
 /// A thread listens for so long at a time, and outlives the installer by no more.
 const LISTEN_MS: u8 = 200;
-/// A look is due so often even if nothing was heard.
-const CHECK: Duration = Duration::from_secs(10);
+/// The agent's value of [`Settings::check_interval`].
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Writers that rename several files are let finish.
 const SETTLE: Duration = Duration::from_millis(20);
 
@@ -48,6 +48,8 @@ pub struct Settings {
     /// The plugin's program, as it came with the agent.
     pub plugin: PathBuf,
     pub wanted: Wanted,
+    /// How often the folders are checked when inotify reports nothing.
+    pub check_interval: Duration,
 }
 
 /// Why the plugin is not, or not for certain, asked about each pod.
@@ -237,7 +239,7 @@ pub async fn keep(settings: Settings, ready: ReadyHandle, drain: DrainSignal) {
         }
         tokio::select! {
             () = changed(watch) => {}
-            () = tokio::time::sleep(CHECK) => {}
+            () = tokio::time::sleep(settings.check_interval) => {}
             () = drain.requested() => return,
         }
         tokio::time::sleep(SETTLE).await;

@@ -4,6 +4,7 @@
 //! The keys of [`AddRequest`] are Istio's; those with a default are ours and may be absent.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,9 @@ pub struct AddRequest {
     pub container_id: Option<String>,
     #[serde(rename = "PodUID", default, skip_serializing_if = "Option::is_none")]
     pub pod_uid: Option<String>,
+    /// How long the plugin waits for the answer, if its configuration sets that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +85,19 @@ pub struct DelRequest {
     /// Its network namespace, for a sandbox whose container nobody told us of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netns: Option<String>,
+    /// How long the plugin waits for the answer, if its configuration sets that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u32>,
+}
+
+/// How long the plugin waits for the agent on ADD, CHECK and STATUS: 5 s by default.
+pub fn add_timeout(configured_ms: Option<u32>) -> Duration {
+    Duration::from_millis(configured_ms.unwrap_or(5000).into())
+}
+
+/// How long the plugin waits for the agent on DEL and GC: 500 ms by default, because a pod must always be able to go.
+pub fn del_timeout(configured_ms: Option<u32>) -> Duration {
+    Duration::from_millis(configured_ms.unwrap_or(500).into())
 }
 
 /// Every sandbox that the runtime still knows of.

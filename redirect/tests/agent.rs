@@ -5,390 +5,22 @@
     reason = "a test that can't go on should stop there"
 )]
 
+mod lab;
 mod support;
 
-use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use capture::Netns;
 use capture::contract::NAT_TABLE;
-use capture::seqpacket::SeqPacket;
-use prost::Message;
-use proto::zds::{WorkloadRequest, workload_request::Payload};
+use lab::{LETTING_GO, Lab, NAMESPACE, PLAIN_NAMESPACE, Ztunnel, add_of};
 use redirect::nftables;
-use redirect::plan::{POD_TABLES, probe_set};
 use redirect::rules::Family;
 use serde_json::{Value, json};
-use support::{FAMILIES, Pair, accept, application, assert_talk, connect, node_ip, pod_ip, proxy};
-
-const NAMESPACE: &str = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop, labels: {istio.io/dataplane-mode: ambient}}\n";
-const PLAIN_NAMESPACE: &str = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n";
-
-struct Lab {
-    pair: Pair,
-    folder: tempfile::TempDir,
-    /// Where the agent looks for the node's files.
-    host_root: PathBuf,
-    agent: Option<Child>,
-}
-
-impl Drop for Lab {
-    fn drop(&mut self) {
-        self.kill_agent();
-    }
-}
-
-impl Lab {
-    fn new() -> Self {
-        let mut lab = Self {
-            pair: Pair::new(),
-            folder: tempfile::tempdir().unwrap(),
-            host_root: "/".into(),
-            agent: None,
-        };
-        std::fs::create_dir(lab.manifests()).unwrap();
-        std::fs::create_dir(lab.run_dir()).unwrap();
-        for folder in ["net.d", "bin"] {
-            std::fs::create_dir(lab.folder.path().join(folder)).unwrap();
-        }
-        lab.write_primary("first");
-        lab.apply("namespace.yaml", NAMESPACE);
-        lab.start_agent();
-        lab
-    }
-
-    fn manifests(&self) -> PathBuf {
-        self.folder.path().join("manifests")
-    }
-
-    fn run_dir(&self) -> PathBuf {
-        self.folder.path().join("run")
-    }
-
-    fn apply(&self, file: &str, text: &str) {
-        let beside = self.folder.path().join(file);
-        std::fs::write(&beside, text).unwrap();
-        std::fs::rename(beside, self.manifests().join(file)).unwrap();
-    }
-
-    /// The node's primary CNI plugin says how pods are started.
-    fn write_primary(&self, version: &str) {
-        let list = json!({"cniVersion": "1.1.0", "name": "lab", "plugins": [{"type": "primary", "version": version}]});
-        let beside = self.folder.path().join("primary");
-        std::fs::write(&beside, list.to_string()).unwrap();
-        std::fs::rename(beside, self.folder.path().join("net.d/10-primary.conflist")).unwrap();
-    }
-
-    /// The list by which a runtime starts pods: the first.
-    fn conflist(&self) -> Value {
-        let entries = std::fs::read_dir(self.folder.path().join("net.d")).unwrap();
-        let first = entries.map(|entry| entry.unwrap().path()).min().unwrap();
-        serde_json::from_slice(&std::fs::read(first).unwrap()).unwrap()
-    }
-
-    fn apply_pod(&self, uid: &str) {
-        self.apply_pod_with("web", json!({"uid": uid}), json!({}));
-    }
-
-    fn apply_pod_with(&self, name: &str, mut metadata: Value, status: Value) {
-        metadata["name"] = name.into();
-        metadata["namespace"] = "shop".into();
-        let pod = json!({
-            "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": status,
-            "spec": {"nodeName": "a", "serviceAccountName": "clerk", "containers": [{"name": "web", "image": "web"}]},
-        });
-        self.apply(&format!("pod-{name}.json"), &pod.to_string());
-    }
-
-    /// A process in a namespace, of the pod that its cgroup is named after, as the node's /proc shows it.
-    fn show_process(&self, pid: u32, uid: &str, started: u32, netns: &Netns) {
-        use std::os::fd::{AsFd, AsRawFd};
-        let folder = self.folder.path().join(format!("host/proc/{pid}"));
-        std::fs::create_dir_all(folder.join("ns")).unwrap();
-        let cgroup =
-            format!("0::/kubepods.slice/kubepods-pod{uid}.slice/cri-containerd-c1.scope\n");
-        std::fs::write(folder.join("cgroup"), cgroup).unwrap();
-        let stat = format!("{pid} (web) S 1 7 7 0 -1 4 1 2 3 4 5 6 7 8 20 0 1 0 {started} 9\n");
-        std::fs::write(folder.join("stat"), stat).unwrap();
-        let fd = netns.as_fd().as_raw_fd();
-        let way = format!("/proc/{}/fd/{fd}", std::process::id());
-        std::os::unix::fs::symlink(way, folder.join("ns/net")).unwrap();
-    }
-
-    fn start_agent(&mut self) {
-        self.agent = Some(self.spawn_agent(&self.manifests()));
-        let ready = || {
-            self.http("/readyz")
-                .is_some_and(|answer| answer.starts_with("HTTP/1.1 200"))
-        };
-        self.until("the agent is ready", ready);
-    }
-
-    fn spawn_agent(&self, manifests: &Path) -> Child {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_redirect"));
-        command
-            .env_clear()
-            .arg(format!("--source=dir:{}", manifests.display()))
-            .args([
-                "--node-name=a",
-                "--health=127.0.0.1:8000",
-                "--monitoring=127.0.0.1:15014",
-                "--rule-check-interval=1",
-                "--release-deadline=2",
-            ])
-            .arg(format!("--run-dir={}", self.run_dir().display()))
-            .arg(format!("--host-root={}", self.host_root.display()))
-            .arg(format!(
-                "--cni-plugin={}",
-                env!("CARGO_BIN_EXE_redirect-cni")
-            ))
-            .arg(format!(
-                "--cni-net-dir={}",
-                self.folder.path().join("net.d").display()
-            ))
-            .arg(format!(
-                "--cni-bin-dir={}",
-                self.folder.path().join("bin").display()
-            ))
-            .arg(format!(
-                "--ztunnel-socket={}",
-                self.folder.path().join("zds.sock").display()
-            ))
-            .stdout(std::fs::File::create(self.folder.path().join("agent.log")).unwrap());
-        let spawn = move || command.process_group(0).spawn();
-        self.pair
-            .node
-            .spawn_thread_in("agent", spawn)
-            .unwrap()
-            .join()
-            .unwrap()
-            .unwrap()
-            .unwrap()
-    }
-
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("agent.log")).unwrap()
-    }
-
-    fn kill_agent(&mut self) {
-        if let Some(mut agent) = self.agent.take() {
-            agent.kill().unwrap();
-            agent.wait().unwrap();
-        }
-    }
-
-    fn http(&self, path: &str) -> Option<String> {
-        let port = if path == "/metrics" { 15014 } else { 8000 };
-        let mut stream = connect(&self.pair.node, SocketAddr::from(([127, 0, 0, 1], port))).ok()?;
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
-        )
-        .ok()?;
-        std::io::read_to_string(&mut stream).ok()
-    }
-
-    /// Calls the installed plugin as a runtime would; the pod's namespace is reached through this very process.
-    fn plugin(&self, command: &str, uid: &str) -> Result<Value, String> {
-        self.plugin_for("web", command, uid)
-    }
-
-    fn plugin_for(&self, name: &str, command: &str, uid: &str) -> Result<Value, String> {
-        use std::os::fd::{AsFd, AsRawFd};
-        let netns = format!(
-            "/proc/{}/fd/{}",
-            std::process::id(),
-            self.pair.pod.as_fd().as_raw_fd()
-        );
-        let list = self.conflist();
-        let mut stdin = list["plugins"].as_array().unwrap().last().unwrap().clone();
-        let program = self
-            .folder
-            .path()
-            .join("bin")
-            .join(stdin["type"].as_str().unwrap());
-        for key in ["cniVersion", "name"] {
-            stdin[key] = list[key].clone();
-        }
-        stdin["prevResult"] = json!({"cniVersion": "1.1.0", "ips": FAMILIES.map(|family| json!({
-            "address": format!("{}/{}", pod_ip(family), if family == Family::V4 { 24 } else { 64 })
-        }))});
-        let mut child = Command::new(program)
-            .env_clear()
-            .envs([
-                ("CNI_COMMAND", command),
-                ("CNI_CONTAINERID", &*format!("c-{uid}")),
-                ("CNI_NETNS", &netns),
-                ("CNI_IFNAME", "eth0"),
-                (
-                    "CNI_ARGS",
-                    &format!("K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name};K8S_POD_UID={uid}"),
-                ),
-            ])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        child
-            .stdin
-            .take()
-            .unwrap()
-            .write_all(stdin.to_string().as_bytes())
-            .unwrap();
-        let output = child.wait_with_output().unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
-        if output.status.success() {
-            Ok(serde_json::from_str(&text).unwrap_or(Value::Null))
-        } else {
-            Err(text)
-        }
-    }
-
-    fn annotation(&self) -> Option<String> {
-        let file = self.manifests().join(".status/Pod/shop/web/redirect.json");
-        let text = std::fs::read_to_string(file).ok()?;
-        let value: Value = serde_json::from_str(&text).unwrap();
-        Some(
-            value["metadata"]["annotations"]["ambient.istio.io/redirection"]
-                .as_str()?
-                .to_owned(),
-        )
-    }
-
-    fn until(&self, what: &str, condition: impl Fn() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while !condition() {
-            if Instant::now() > deadline {
-                panic!("{what}: not within 10 s\n{}", self.log());
-            }
-            std::thread::park_timeout(Duration::from_millis(10));
-        }
-    }
-
-    fn rules(&self) -> bool {
-        !self
-            .pair
-            .pod
-            .enter(|| nftables::inspect(&[], &POD_TABLES))
-            .unwrap()
-            .unwrap()
-            .is_empty()
-    }
-
-    fn node_set_holds_the_pod(&self) -> bool {
-        let members = [(pod_ip(Family::V4), "u1".to_owned())].into();
-        let synced = self
-            .pair
-            .node
-            .enter(|| nftables::sync_set(NAT_TABLE, probe_set(Family::V4), &members));
-        synced.unwrap().unwrap() == nftables::Changed::No
-    }
-}
-
-/// A ztunnel that consents, or refuses, and notes what it is told. Lives on a thread of its own.
-struct Ztunnel {
-    said: std::sync::mpsc::Receiver<String>,
-    _stop: tokio::sync::oneshot::Sender<()>,
-}
-
-impl Ztunnel {
-    fn start(folder: &Path, error: &'static str) -> Self {
-        Self::greeting(folder, error, &[0x08, 0x01])
-    }
-
-    /// One that can let pods go, and never comes to an end with it.
-    fn gentle(folder: &Path) -> Self {
-        Self::greeting(folder, "", &[0x08, 0x01, 0xca, 0x3e, 0x01, 0x01])
-    }
-
-    fn greeting(folder: &Path, error: &'static str, hello: &'static [u8]) -> Self {
-        let (sender, said) = std::sync::mpsc::channel();
-        let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-        let path = folder.join("zds.sock");
-        std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .unwrap();
-            runtime.block_on(async {
-                tokio::select! {
-                    _ = stopped => {}
-                    () = serve(&path, error, hello, sender) => {}
-                }
-            });
-        });
-        Self { said, _stop: stop }
-    }
-
-    fn expect(&self, said: &str) {
-        let heard = self.said.recv_timeout(Duration::from_secs(10)).expect(said);
-        assert_eq!(heard, said);
-    }
-}
-
-/// How long a ztunnel takes to end what is open in a pod.
-const LETTING_GO: Duration = Duration::from_millis(150);
-
-async fn serve(path: &Path, error: &str, hello: &[u8], said: std::sync::mpsc::Sender<String>) {
-    let socket = SeqPacket::connect(path).unwrap();
-    socket.send(hello, None).await.unwrap();
-    loop {
-        let mut packet = socket.recv(1024).await.unwrap();
-        if packet.is_end() {
-            return;
-        }
-        let request = WorkloadRequest::decode(packet.bytes.as_slice()).unwrap();
-        let mut release = None;
-        let (heard, error) = match request.payload.unwrap() {
-            Payload::Add(add) => {
-                let netns = Netns::from_fd(packet.fds.remove(0)).unwrap();
-                let info = add.workload_info.unwrap();
-                (
-                    format!(
-                        "add {} {} {}",
-                        add.uid,
-                        info.service_account,
-                        netns.id().ino
-                    ),
-                    error,
-                )
-            }
-            Payload::Keep(keep) => (format!("keep {}", keep.uid), ""),
-            Payload::Del(del) => {
-                tokio::time::sleep(LETTING_GO).await;
-                (format!("del {}", del.uid), "")
-            }
-            Payload::Release(asked) => {
-                release = Some(proto::zds::Release {
-                    open: 1,
-                    plain: true,
-                });
-                (format!("release {}", asked.uid), "")
-            }
-            Payload::SnapshotSent(_) => ("snapshot".into(), ""),
-        };
-        let ack = proto::zds::WorkloadResponse {
-            payload: Some(proto::zds::workload_response::Payload::Ack(
-                proto::zds::Ack {
-                    error: error.into(),
-                    release,
-                },
-            )),
-        };
-        socket.send(&ack.encode_to_vec(), None).await.unwrap();
-        if said.send(heard).is_err() {
-            return;
-        }
-    }
-}
-
-fn add_of(lab: &Lab, uid: &str) -> String {
-    format!("add {uid} clerk {}", lab.pair.pod.id().ino)
-}
+use support::{
+    FAMILIES, HANG_TIMEOUT, Pair, accept, application, assert_talk, connect, node_ip, pod_ip, proxy,
+};
 
 #[test]
 fn the_plugin_is_installed_before_all_others_and_outlives_its_agent() {
@@ -423,10 +55,7 @@ fn the_plugin_is_installed_before_all_others_and_outlives_its_agent() {
 fn a_pod_starts_once_it_is_captured_and_served_and_is_released_when_its_label_goes() {
     let lab = Lab::new();
     let ztunnel = Ztunnel::start(lab.folder.path(), "");
-    ztunnel.expect("snapshot");
-    lab.apply_pod("u1");
-    lab.plugin("ADD", "u1").unwrap();
-    ztunnel.expect(&add_of(&lab, "u1"));
+    lab.enrol_pod(&ztunnel);
     assert!(lab.rules());
     assert!(lab.node_set_holds_the_pod());
     lab.until("annotated", || {
@@ -457,13 +86,10 @@ fn a_pod_starts_once_it_is_captured_and_served_and_is_released_when_its_label_go
 }
 
 #[test]
-fn a_pod_that_leaves_drains_until_the_deadline_and_is_cleaned_up_then() {
+fn a_pod_that_leaves_keeps_what_is_open_while_it_drains() {
     let lab = Lab::new();
     let ztunnel = Ztunnel::gentle(lab.folder.path());
-    ztunnel.expect("snapshot");
-    lab.apply_pod("u1");
-    lab.plugin("ADD", "u1").unwrap();
-    ztunnel.expect(&add_of(&lab, "u1"));
+    lab.enrol_pod(&ztunnel);
     lab.until("annotated", || {
         lab.annotation().as_deref() == Some("enabled")
     });
@@ -474,7 +100,6 @@ fn a_pod_that_leaves_drains_until_the_deadline_and_is_cleaned_up_then() {
     let server = application(&lab.pair.node, 8080);
 
     lab.apply("namespace.yaml", PLAIN_NAMESPACE);
-    let begun = Instant::now();
     ztunnel.expect("release u1");
     lab.until("not annotated", || lab.annotation().is_none());
     ztunnel.expect("release u1");
@@ -482,15 +107,25 @@ fn a_pod_that_leaves_drains_until_the_deadline_and_is_cleaned_up_then() {
     assert_talk(&mut free, &mut accept(&server).0);
     assert_talk(&mut client, &mut served);
     assert!(lab.rules(), "they keep what is open where it is");
+}
+
+#[test]
+fn a_pod_that_leaves_drains_until_the_deadline_and_is_cleaned_up_then() {
+    let lab = Lab::with(&[("RELEASE_DEADLINE", "1")]);
+    let ztunnel = Ztunnel::gentle(lab.folder.path());
+    lab.enrol_pod(&ztunnel);
+    let begun = Instant::now();
+    lab.apply("namespace.yaml", PLAIN_NAMESPACE);
     loop {
-        let heard = ztunnel.said.recv_timeout(Duration::from_secs(5)).unwrap();
+        assert!(begun.elapsed() < HANG_TIMEOUT, "{}", lab.log());
+        let heard = ztunnel.said.recv_timeout(HANG_TIMEOUT).unwrap();
         match heard.as_str() {
             "release u1" => {}
             "del u1" => break,
             other => panic!("{other}"),
         }
     }
-    assert!(begun.elapsed() >= Duration::from_secs(2));
+    assert!(begun.elapsed() >= Duration::from_secs(1));
     lab.until("released", || !lab.rules());
 }
 
@@ -499,9 +134,7 @@ fn a_pod_outside_the_mesh_starts_untouched() {
     let lab = Lab::new();
     lab.apply("namespace.yaml", PLAIN_NAMESPACE);
     lab.apply_pod("u1");
-    lab.until("the agent has seen both", || {
-        lab.plugin("ADD", "u1").is_ok()
-    });
+    lab.plugin("ADD", "u1").unwrap();
     assert!(!lab.rules());
     assert_eq!(lab.annotation(), None);
     lab.plugin("CHECK", "u1").unwrap();
@@ -510,15 +143,13 @@ fn a_pod_outside_the_mesh_starts_untouched() {
 
 #[test]
 fn without_ztunnel_a_pod_is_refused_and_pending_and_the_next_ztunnel_gets_it() {
-    let lab = Lab::new();
+    let mut lab = Lab::new();
     lab.apply_pod("u1");
-    let error = lab.plugin("ADD", "u1").unwrap_err();
-    assert!(
-        error.contains("ztunnel has not acknowledged") && error.contains("shop/web"),
-        "{error}"
-    );
+    lab.restart_agent();
+    let error = lab.add_until_timeout("u1");
+    assert!(error.contains("ztunnel has not acknowledged"), "{error}");
     assert!(!lab.rules(), "nobody listens where they would lead");
-    assert_eq!(lab.annotation().as_deref(), Some("pending"));
+    lab.until("pending", || lab.annotation().as_deref() == Some("pending"));
     assert!(lab.plugin("CHECK", "u1").is_err());
     let ztunnel = Ztunnel::start(lab.folder.path(), "");
     ztunnel.expect(&add_of(&lab, "u1"));
@@ -534,21 +165,25 @@ fn a_pod_that_ztunnel_refuses_does_not_start_and_says_why() {
     let _ztunnel = Ztunnel::start(lab.folder.path(), "port 15001 is taken");
     lab.apply_pod("u1");
     let error = lab.plugin("ADD", "u1").unwrap_err();
-    assert!(error.contains("port 15001 is taken"), "{error}");
+    assert!(
+        error.contains("port 15001 is taken") && error.contains("shop/web"),
+        "{error}"
+    );
     lab.until("pending", || lab.annotation().as_deref() == Some("pending"));
 }
 
 #[test]
 fn a_pod_that_the_cluster_does_not_know_is_refused() {
-    let lab = Lab::new();
-    let error = lab.plugin("ADD", "u1").unwrap_err();
+    let mut lab = Lab::new();
+    let error = lab.add_until_timeout("u1");
     assert!(
         error.contains("no pod shop/web with UID u1 is known on node a"),
         "{error}"
     );
     // Another pod of this name is not this pod.
     lab.apply_pod("u2");
-    assert!(lab.plugin("ADD", "u1").unwrap_err().contains("UID u1"));
+    lab.restart_agent();
+    assert!(lab.add_until_timeout("u1").contains("UID u1"));
 }
 
 #[test]
@@ -571,10 +206,7 @@ fn a_namespace_that_lacks_the_pods_address_is_refused() {
 fn a_namespace_is_never_taken_for_two_pods() {
     let lab = Lab::new();
     let ztunnel = Ztunnel::start(lab.folder.path(), "");
-    ztunnel.expect("snapshot");
-    lab.apply_pod("u1");
-    lab.plugin("ADD", "u1").unwrap();
-    ztunnel.expect(&add_of(&lab, "u1"));
+    lab.enrol_pod(&ztunnel);
     lab.apply_pod_with("db", json!({"uid": "u2"}), json!({}));
     let error = lab.plugin_for("db", "ADD", "u2").unwrap_err();
     assert!(
@@ -603,21 +235,14 @@ fn a_static_pod_is_known_by_the_uid_that_the_kubelet_has_for_it() {
     );
     lab.plugin("ADD", "c0ffee").unwrap();
     ztunnel.expect(&add_of(&lab, "u1"));
-    assert!(
-        lab.plugin("ADD", "c0ffe")
-            .unwrap_err()
-            .contains("UID c0ffe")
-    );
+    assert!(lab.add_until_timeout("c0ffe").contains("UID c0ffe"));
 }
 
 #[test]
 fn an_agent_that_lost_its_memory_finds_its_pods_among_the_nodes_processes() {
     let mut lab = Lab::new();
     let ztunnel = Ztunnel::start(lab.folder.path(), "");
-    ztunnel.expect("snapshot");
-    lab.apply_pod("u1");
-    lab.plugin("ADD", "u1").unwrap();
-    ztunnel.expect(&add_of(&lab, "u1"));
+    lab.enrol_pod(&ztunnel);
     lab.until("annotated", || {
         lab.annotation().as_deref() == Some("enabled")
     });
@@ -660,10 +285,7 @@ fn an_agent_that_lost_its_memory_finds_its_pods_among_the_nodes_processes() {
 fn an_agent_that_restarts_knows_its_pods_and_disturbs_nothing() {
     let mut lab = Lab::new();
     let ztunnel = Ztunnel::start(lab.folder.path(), "");
-    ztunnel.expect("snapshot");
-    lab.apply_pod("u1");
-    lab.plugin("ADD", "u1").unwrap();
-    ztunnel.expect(&add_of(&lab, "u1"));
+    lab.enrol_pod(&ztunnel);
     lab.until("annotated", || {
         lab.annotation().as_deref() == Some("enabled")
     });
@@ -699,36 +321,44 @@ fn an_agent_that_restarts_takes_back_nothing_that_another_nodes_agent_says() {
     let (far, gone) = (of("far"), of("gone"));
     std::fs::write(&far, said.to_string()).unwrap();
     std::fs::write(&gone, said.to_string()).unwrap();
-    lab.kill_agent();
-    lab.start_agent();
+    lab.restart_agent();
     lab.until("what is said of a pod that is gone is taken back", || {
         !gone.exists()
     });
     assert_eq!(std::fs::read_to_string(&far).unwrap(), said.to_string());
 }
 
-#[test]
-fn drift_is_repaired_and_counted() {
-    let lab = Lab::new();
-    let _ztunnel = Ztunnel::start(lab.folder.path(), "");
-    lab.apply_pod("u1");
-    lab.plugin("ADD", "u1").unwrap();
+/// A pod in the mesh whose NAT table has just been removed.
+fn drifted(rule_check_interval: &'static str) -> (Lab, Ztunnel) {
+    let lab = Lab::with(&[("RULE_CHECK_INTERVAL", rule_check_interval)]);
+    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    lab.enrol_pod(&ztunnel);
     lab.pair
         .pod
         .enter(|| nftables::remove(&[NAT_TABLE]))
         .unwrap()
         .unwrap();
+    (lab, ztunnel)
+}
+
+#[test]
+fn drift_is_reported_by_check() {
+    let (lab, _ztunnel) = drifted("3600");
+    let error = lab.plugin("CHECK", "u1").unwrap_err();
     assert!(
-        lab.plugin("CHECK", "u1")
-            .unwrap_err()
-            .contains("table istio-ambient-nat is missing")
+        error.contains("table istio-ambient-nat is missing"),
+        "{error}"
     );
-    lab.until("repaired", || lab.plugin("CHECK", "u1").is_ok());
-    let metrics = lab.http("/metrics").unwrap();
-    assert!(
-        metrics.contains("redirect_drift_repaired_total{where=\"pod\"} 1"),
-        "{metrics}"
-    );
+}
+
+#[test]
+fn drift_is_repaired_and_counted() {
+    let (lab, _ztunnel) = drifted("1");
+    lab.until("counted", || {
+        let metrics = lab.http("/metrics").unwrap();
+        metrics.contains("redirect_drift_repaired_total{where=\"pod\"} 1")
+    });
+    lab.plugin("CHECK", "u1").unwrap();
 }
 
 #[test]
@@ -774,12 +404,9 @@ fn what_is_wrong_with_the_cluster_is_logged_once_for_as_long_as_it_lasts() {
 
 #[test]
 fn a_sandbox_that_is_taken_down_is_served_no_more() {
-    let lab = Lab::new();
+    let lab = Lab::with(&[("RUST_LOG", "info,redirect::agent::departures=debug")]);
     let ztunnel = Ztunnel::start(lab.folder.path(), "");
-    ztunnel.expect("snapshot");
-    lab.apply_pod("u1");
-    lab.plugin("ADD", "u1").unwrap();
-    ztunnel.expect(&add_of(&lab, "u1"));
+    lab.enrol_pod(&ztunnel);
     let asked = Instant::now();
     lab.plugin("DEL", "u1").unwrap();
     assert!(
@@ -788,29 +415,22 @@ fn a_sandbox_that_is_taken_down_is_served_no_more() {
     );
     ztunnel.expect("del u1");
     lab.until("not annotated", || lab.annotation().is_none());
-    // Nobody serves it any more, so there is nobody to wait for. The machine may hold up one call; waiting would hold up all.
-    let took = [(); 5].map(|()| {
-        let asked = Instant::now();
-        lab.plugin("DEL", "u1").unwrap();
-        asked.elapsed()
-    });
-    assert!(took.iter().any(|took| *took < LETTING_GO), "{took:?}");
+    // Nobody serves it any more, so there is nobody to wait for.
+    lab.plugin("DEL", "u1").unwrap();
+    // The log is written in order: once this problem is in it, so is all that came before.
+    lab.apply("marker.yaml", "{");
+    lab.until("logged", || lab.log().contains("marker.yaml"));
+    let log = lab.log();
+    assert!(!log.contains("ztunnel has not let go in time"), "{log}");
 }
 
 #[test]
 fn a_sandbox_can_be_taken_down_although_ztunnel_is_gone() {
-    let lab = Lab::new();
+    // The agent waits for most of this before it answers.
+    let lab = Lab::with(&[("CNI_DEL_TIMEOUT_MS", "2000")]);
     let ztunnel = Ztunnel::start(lab.folder.path(), "");
-    ztunnel.expect("snapshot");
-    lab.apply_pod("u1");
-    lab.plugin("ADD", "u1").unwrap();
+    lab.enrol_pod(&ztunnel);
     drop(ztunnel);
-    let asked = Instant::now();
     lab.plugin("DEL", "u1").unwrap();
-    assert!(
-        asked.elapsed() < Duration::from_secs(2),
-        "{:?}",
-        asked.elapsed()
-    );
     lab.until("not annotated", || lab.annotation().is_none());
 }

@@ -8,7 +8,6 @@
 mod support;
 
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
-use std::time::Duration;
 
 use capture::contract::{NAT_TABLE, PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use capture::socket::original_dst;
@@ -286,7 +285,7 @@ fn dns_is_captured_on_demand() {
         .unwrap()
         .unwrap();
     resolver
-        .set_read_timeout(Some(Duration::from_secs(2)))
+        .set_read_timeout(Some(support::HANG_TIMEOUT))
         .unwrap();
     let over_tcp = proxy(&pair.pod, 15053);
     for family in FAMILIES {

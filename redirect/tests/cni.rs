@@ -259,21 +259,37 @@ fn an_agent_that_talks_nonsense_lets_no_pod_start() {
 }
 
 #[test]
-fn an_agent_that_says_nothing_is_given_five_seconds_for_add_and_half_a_second_for_del() {
+fn an_agent_that_says_nothing_is_given_up_after_the_configured_time_or_the_default() {
     let folder = tempfile::tempdir().unwrap();
     let _listener = UnixListener::bind(folder.path().join("pluginevent.sock")).unwrap();
-    let config = config("1.1.0", folder.path()).to_string();
-    let start = Instant::now();
-    assert!(call("DEL", POD, &config).success);
-    assert!(start.elapsed() < Duration::from_secs(2));
-    let start = Instant::now();
-    let error = call("ADD", POD, &config).expect_code(11);
-    assert!(error["details"].as_str().unwrap().contains("5s"), "{error}");
-    assert!(
-        (Duration::from_secs(5)..Duration::from_secs(8)).contains(&start.elapsed()),
-        "{:?}",
-        start.elapsed()
-    );
+    let mut config = config("1.1.0", folder.path());
+    for (configured, add_ms, del_ms) in [(json!(50), 50, 50), (Value::Null, 5000, 500)] {
+        config["add_timeout_ms"] = configured.clone();
+        config["del_timeout_ms"] = configured;
+        let start = Instant::now();
+        assert!(call("DEL", POD, &config.to_string()).success);
+        assert!(start.elapsed() >= Duration::from_millis(del_ms));
+        let (start, timeout) = (Instant::now(), Duration::from_millis(add_ms));
+        let error = call("ADD", POD, &config.to_string()).expect_code(11);
+        let details = error["details"].as_str().unwrap();
+        assert!(details.contains(&format!("within {timeout:?}")), "{error}");
+        assert!(start.elapsed() >= timeout);
+    }
+}
+
+#[test]
+fn a_configured_timeout_is_announced_to_the_agent() {
+    for (command, key) in [("ADD", "add_timeout_ms"), ("DEL", "del_timeout_ms")] {
+        let folder = tempfile::tempdir().unwrap();
+        let agent = agent(
+            folder.path(),
+            "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
+        );
+        let mut config = config("1.1.0", folder.path());
+        config[key] = 60_000.into();
+        assert!(call(command, POD, &config.to_string()).success);
+        assert_eq!(agent.join().unwrap().1["TimeoutMs"], 60_000, "{command}");
+    }
 }
 
 #[test]

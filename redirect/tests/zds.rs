@@ -126,9 +126,9 @@ impl Ztunnel {
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(10), future)
+    tokio::time::timeout(Duration::from_secs(60), future)
         .await
-        .expect("nothing happened for 10 s")
+        .expect("nothing happened for 60 s")
 }
 
 fn pod(netns: Option<Netns>) -> WantedPod {

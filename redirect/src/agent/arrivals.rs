@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Plugins that wait for their pods: from the runtime's question to the answer that lets a pod start or says why not.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use capture::{Netns, NetnsId};
 use tokio::sync::oneshot;
@@ -9,13 +9,8 @@ use tracing::{info, warn};
 
 use super::{Agent, host_path};
 use crate::memory::Sandbox;
-use crate::plugin_api::{AddReply, AddRequest};
+use crate::plugin_api::{AddReply, AddRequest, add_timeout};
 use crate::state::Wish;
-
-/// The plugin gives up after 5 s and must hear why before.
-const PLUGIN_PATIENCE: Duration = Duration::from_millis(4500);
-/// How long a pod may be unknown to us while the runtime already starts it.
-const CLUSTER_LAG: Duration = Duration::from_secs(2);
 
 /// A plugin that waits for its pod.
 #[derive(Debug)]
@@ -48,10 +43,13 @@ impl Waiting {
     }
 
     pub(super) fn gives_up_at(&self) -> Instant {
+        let timeout = add_timeout(self.request.timeout_ms);
         self.since
             + match self.stage {
-                Stage::Unknown => CLUSTER_LAG,
-                Stage::Arrived { .. } => PLUGIN_PATIENCE,
+                // How long a pod may be unknown to us while the runtime already starts it.
+                Stage::Unknown => timeout * 2 / 5,
+                // The plugin must get the reason before it gives up.
+                Stage::Arrived { .. } => timeout * 9 / 10,
             }
     }
 }
@@ -136,7 +134,7 @@ impl Agent {
         for waiting in waiting {
             let waited = now.duration_since(waiting.since);
             let outcome = match &waiting.stage {
-                Stage::Unknown => (waited >= CLUSTER_LAG).then(|| {
+                Stage::Unknown => (now >= waiting.gives_up_at()).then(|| {
                     Err(format!(
                         "no pod {}/{}{} is known on node {}",
                         waiting.request.pod_namespace,
@@ -151,7 +149,7 @@ impl Agent {
                     ))
                 }),
                 Stage::Arrived { uid, netns } => match self.progress(uid, *netns) {
-                    None if waited >= PLUGIN_PATIENCE => {
+                    None if now >= waiting.gives_up_at() => {
                         Some(Err("ztunnel has not acknowledged the pod in time".into()))
                     }
                     progress => progress,

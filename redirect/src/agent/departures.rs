@@ -2,35 +2,38 @@
 //! Plugins that take a sandbox down, and wait a moment for ztunnel to let go of it: once the network is gone, nobody can
 //! tell the peers of its connections any more, and they would wait for an answer until their own patience ends.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::oneshot;
 use tracing::debug;
 
 use super::Agent;
-
-/// The plugin gives up after 500 ms; a pod must be able to go, whatever ztunnel does.
-const PATIENCE: Duration = Duration::from_millis(400);
+use crate::plugin_api::del_timeout;
 
 /// A plugin that waits for ztunnel.
 #[derive(Debug)]
 pub(super) struct Leaving {
     uids: Vec<String>,
     reply: oneshot::Sender<()>,
-    since: Instant,
+    deadline: Instant,
 }
 
 impl Leaving {
-    pub(super) fn new(uids: Vec<String>, reply: oneshot::Sender<()>) -> Self {
+    /// Waits for 80 % of the plugin's timeout: a pod must be able to go, whatever ztunnel does.
+    pub(super) fn new(
+        uids: Vec<String>,
+        reply: oneshot::Sender<()>,
+        timeout_ms: Option<u32>,
+    ) -> Self {
         Self {
             uids,
             reply,
-            since: Instant::now(),
+            deadline: Instant::now() + del_timeout(timeout_ms) * 4 / 5,
         }
     }
 
     pub(super) fn gives_up_at(&self) -> Instant {
-        self.since + PATIENCE
+        self.deadline
     }
 }
 

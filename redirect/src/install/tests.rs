@@ -30,6 +30,8 @@ impl Node {
                 own: OWN.to_owned(),
                 entry: conflist::entry("/run/agent".as_ref(), &[], "mesh"),
             },
+            // Never within a test: only inotify can trigger a repair.
+            check_interval: Duration::from_secs(3600),
         };
         fs::create_dir(&settings.net_dir).unwrap();
         fs::create_dir(&settings.bin_dir).unwrap();
@@ -132,8 +134,10 @@ async fn what_others_change_is_put_back_at_once() {
         let until = async |what: &str, hoped: &dyn Fn() -> bool| {
             let start = Instant::now();
             while !hoped() {
-                // Less than the pause between looks: it was heard of.
-                assert!(start.elapsed() < CHECK / 2, "{place:?}: {what}");
+                assert!(
+                    start.elapsed() < Duration::from_secs(60),
+                    "{place:?}: {what}"
+                );
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };

@@ -14,6 +14,9 @@ use netlink_packet_route::address::{AddressAttribute, AddressFlags};
 use redirect::rules::Family;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
+/// Only guards against a hang.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+
 pub(crate) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
 pub(crate) struct Pair {
@@ -187,7 +190,7 @@ pub(crate) fn application(netns: &Netns, port: u16) -> TcpListener {
 
 pub(crate) fn connect(netns: &Netns, to: SocketAddr) -> std::io::Result<TcpStream> {
     netns
-        .enter(|| TcpStream::connect_timeout(&to, Duration::from_secs(2)))
+        .enter(|| TcpStream::connect_timeout(&to, HANG_TIMEOUT))
         .unwrap()
 }
 
@@ -205,7 +208,7 @@ pub(crate) fn connect_from_port(
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     socket.bind(&SocketAddr::new(any, port).into())?;
-    socket.connect_timeout(&to.into(), Duration::from_secs(2))?;
+    socket.connect_timeout(&to.into(), HANG_TIMEOUT)?;
     Ok(socket.into())
 }
 
@@ -214,15 +217,13 @@ pub(crate) fn connect_marked(netns: &Netns, to: SocketAddr, from: Option<IpAddr>
     let domain = socket::domain_of(to.ip());
     let socket = socket::tcp_socket(netns, domain, Some(PACKET_MARK.value), from).unwrap();
     socket.set_nonblocking(false).unwrap();
-    socket
-        .connect_timeout(&to.into(), Duration::from_secs(2))
-        .unwrap();
+    socket.connect_timeout(&to.into(), HANG_TIMEOUT).unwrap();
     socket.into()
 }
 
 /// The next connection, or a failure that says who waited in vain.
 pub(crate) fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
-    let deadline = Instant::now() + Duration::from_secs(2);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         match listener.accept() {
             Ok((stream, peer)) => {
@@ -253,9 +254,7 @@ pub(crate) fn assert_nobody_came(listener: &TcpListener) {
 /// Bytes travel both ways.
 pub(crate) fn assert_talk(a: &mut TcpStream, b: &mut TcpStream) {
     for stream in [&*a, &*b] {
-        stream
-            .set_read_timeout(Some(Duration::from_secs(2)))
-            .unwrap();
+        stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     }
     let mut bytes = [0; 4];
     a.write_all(b"ping").unwrap();

@@ -1,0 +1,74 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Bounds on how long the CNI plugin takes with its default timeouts. Run them one at a time on a quiet machine.
+#![allow(
+    clippy::unwrap_used,
+    reason = "a benchmark that can't go on should stop there"
+)]
+
+#[allow(dead_code, reason = "shared with the tests, which use all of it")]
+#[path = "../../tests/lab/mod.rs"]
+mod lab;
+#[path = "../../tests/support/mod.rs"]
+mod support;
+
+use std::os::unix::net::UnixListener;
+use std::time::{Duration, Instant};
+
+use lab::{LETTING_GO, Lab, Ztunnel};
+
+/// How long a call of the plugin takes, and the error that it reports.
+fn timed(lab: &Lab, command: &str) -> (Duration, Option<String>) {
+    let start = Instant::now();
+    let error = lab.plugin(command, "u1").err();
+    let took = start.elapsed();
+    println!("{command}: {took:?}");
+    (took, error)
+}
+
+fn timed_del(lab: &Lab) -> Duration {
+    let (took, error) = timed(lab, "DEL");
+    assert_eq!(error, None);
+    took
+}
+
+#[test]
+fn a_repeated_del_does_not_wait_for_ztunnel() {
+    let lab = Lab::with_only(&[]);
+    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    lab.enrol_pod(&ztunnel);
+    assert!(timed_del(&lab) >= LETTING_GO);
+    ztunnel.expect("del u1");
+    // The machine may delay one call; waiting for ztunnel would delay all.
+    let took = [(); 5].map(|()| timed_del(&lab));
+    assert!(took.iter().any(|took| *took < LETTING_GO));
+}
+
+#[test]
+fn del_takes_less_than_two_seconds_when_ztunnel_is_gone() {
+    let lab = Lab::with_only(&[]);
+    lab.enrol_pod(&Ztunnel::start(lab.folder.path(), ""));
+    assert!(timed_del(&lab) < Duration::from_secs(2));
+}
+
+#[test]
+fn the_agent_gives_its_reason_before_the_plugin_times_out() {
+    let lab = Lab::with_only(&[]);
+    let error = timed(&lab, "ADD").1.unwrap();
+    assert!(error.contains("no pod shop/web with UID u1"), "{error}");
+    lab.apply_pod("u1");
+    let error = timed(&lab, "ADD").1.unwrap();
+    assert!(error.contains("ztunnel has not acknowledged"), "{error}");
+}
+
+#[test]
+fn a_silent_agent_is_given_five_seconds_for_add_and_half_a_second_for_del() {
+    let mut lab = Lab::with_only(&[]);
+    lab.kill_agent();
+    let socket = lab.run_dir().join(redirect::plugin_api::SOCKET);
+    std::fs::remove_file(&socket).unwrap();
+    let _silent = UnixListener::bind(socket).unwrap();
+    assert!(timed_del(&lab) < Duration::from_secs(2));
+    let (took, error) = timed(&lab, "ADD");
+    assert!(error.unwrap().contains("5s"));
+    assert!((Duration::from_secs(5)..Duration::from_secs(8)).contains(&took));
+}

@@ -1,0 +1,442 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Fixture: the agent's binary in a node of its own, with a directory of manifests, the CNI plugin and a scripted ztunnel.
+
+use std::io::Write;
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use capture::Netns;
+use capture::contract::NAT_TABLE;
+use capture::seqpacket::SeqPacket;
+use prost::Message;
+use proto::zds::{WorkloadRequest, workload_request::Payload};
+use redirect::nftables;
+use redirect::plan::{POD_TABLES, probe_set};
+use redirect::plugin_api;
+use redirect::rules::Family;
+use serde_json::{Value, json};
+
+use crate::support::{FAMILIES, HANG_TIMEOUT, Pair, connect, pod_ip};
+
+pub(crate) const NAMESPACE: &str = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop, labels: {istio.io/dataplane-mode: ambient}}\n";
+pub(crate) const PLAIN_NAMESPACE: &str =
+    "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n";
+
+pub(crate) struct Lab {
+    pub(crate) pair: Pair,
+    pub(crate) folder: tempfile::TempDir,
+    /// Where the agent looks for the node's files.
+    pub(crate) host_root: PathBuf,
+    /// The agent's environment.
+    settings: Vec<(&'static str, &'static str)>,
+    agent: Option<Child>,
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        self.kill_agent();
+    }
+}
+
+impl Lab {
+    /// With plugin timeouts that a stalled process does not overrun.
+    pub(crate) fn new() -> Self {
+        Self::with(&[])
+    }
+
+    /// As [`Self::new`], with these environment variables on top.
+    pub(crate) fn with(settings: &[(&'static str, &'static str)]) -> Self {
+        let usual = [
+            ("CNI_ADD_TIMEOUT_MS", "120000"),
+            ("CNI_DEL_TIMEOUT_MS", "60000"),
+            ("RULE_CHECK_INTERVAL", "1"),
+        ];
+        Self::with_only(&[&usual, settings].concat())
+    }
+
+    /// With the agent's defaults for all but these environment variables.
+    pub(crate) fn with_only(settings: &[(&'static str, &'static str)]) -> Self {
+        let mut lab = Self {
+            pair: Pair::new(),
+            folder: tempfile::tempdir().unwrap(),
+            host_root: "/".into(),
+            settings: settings.to_vec(),
+            agent: None,
+        };
+        std::fs::create_dir(lab.manifests()).unwrap();
+        std::fs::create_dir(lab.run_dir()).unwrap();
+        for folder in ["net.d", "bin"] {
+            std::fs::create_dir(lab.folder.path().join(folder)).unwrap();
+        }
+        lab.write_primary("first");
+        lab.apply("namespace.yaml", NAMESPACE);
+        lab.start_agent();
+        lab
+    }
+
+    pub(crate) fn manifests(&self) -> PathBuf {
+        self.folder.path().join("manifests")
+    }
+
+    pub(crate) fn run_dir(&self) -> PathBuf {
+        self.folder.path().join("run")
+    }
+
+    pub(crate) fn apply(&self, file: &str, text: &str) {
+        let beside = self.folder.path().join(file);
+        std::fs::write(&beside, text).unwrap();
+        std::fs::rename(beside, self.manifests().join(file)).unwrap();
+    }
+
+    /// The node's primary CNI plugin says how pods are started.
+    pub(crate) fn write_primary(&self, version: &str) {
+        let list = json!({"cniVersion": "1.1.0", "name": "lab", "plugins": [{"type": "primary", "version": version}]});
+        let beside = self.folder.path().join("primary");
+        std::fs::write(&beside, list.to_string()).unwrap();
+        std::fs::rename(beside, self.folder.path().join("net.d/10-primary.conflist")).unwrap();
+    }
+
+    /// The list by which a runtime starts pods: the first.
+    pub(crate) fn conflist(&self) -> Value {
+        let entries = std::fs::read_dir(self.folder.path().join("net.d")).unwrap();
+        let first = entries.map(|entry| entry.unwrap().path()).min().unwrap();
+        serde_json::from_slice(&std::fs::read(first).unwrap()).unwrap()
+    }
+
+    pub(crate) fn apply_pod(&self, uid: &str) {
+        self.apply_pod_with("web", json!({"uid": uid}), json!({}));
+    }
+
+    pub(crate) fn apply_pod_with(&self, name: &str, mut metadata: Value, status: Value) {
+        metadata["name"] = name.into();
+        metadata["namespace"] = "shop".into();
+        let pod = json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": status,
+            "spec": {"nodeName": "a", "serviceAccountName": "clerk", "containers": [{"name": "web", "image": "web"}]},
+        });
+        self.apply(&format!("pod-{name}.json"), &pod.to_string());
+    }
+
+    /// A process in a namespace, of the pod that its cgroup is named after, as the node's /proc shows it.
+    pub(crate) fn show_process(&self, pid: u32, uid: &str, started: u32, netns: &Netns) {
+        use std::os::fd::{AsFd, AsRawFd};
+        let folder = self.folder.path().join(format!("host/proc/{pid}"));
+        std::fs::create_dir_all(folder.join("ns")).unwrap();
+        let cgroup =
+            format!("0::/kubepods.slice/kubepods-pod{uid}.slice/cri-containerd-c1.scope\n");
+        std::fs::write(folder.join("cgroup"), cgroup).unwrap();
+        let stat = format!("{pid} (web) S 1 7 7 0 -1 4 1 2 3 4 5 6 7 8 20 0 1 0 {started} 9\n");
+        std::fs::write(folder.join("stat"), stat).unwrap();
+        let fd = netns.as_fd().as_raw_fd();
+        let way = format!("/proc/{}/fd/{fd}", std::process::id());
+        std::os::unix::fs::symlink(way, folder.join("ns/net")).unwrap();
+    }
+
+    pub(crate) fn start_agent(&mut self) {
+        self.agent = Some(self.spawn_agent(&self.manifests()));
+        let ready = || {
+            self.http("/readyz")
+                .is_some_and(|answer| answer.starts_with("HTTP/1.1 200"))
+        };
+        self.until("the agent is ready", ready);
+    }
+
+    /// An agent that is ready knows every manifest that was written before its start.
+    pub(crate) fn restart_agent(&mut self) {
+        self.kill_agent();
+        self.start_agent();
+    }
+
+    /// Starts the pod `web` with UID `u1` in the mesh.
+    pub(crate) fn enrol_pod(&self, ztunnel: &Ztunnel) {
+        ztunnel.expect("snapshot");
+        self.apply_pod("u1");
+        self.plugin("ADD", "u1").unwrap();
+        ztunnel.expect(&add_of(self, "u1"));
+    }
+
+    pub(crate) fn spawn_agent(&self, manifests: &Path) -> Child {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_redirect"));
+        command
+            .env_clear()
+            .arg(format!("--source=dir:{}", manifests.display()))
+            .args([
+                "--node-name=a",
+                "--health=127.0.0.1:8000",
+                "--monitoring=127.0.0.1:15014",
+            ])
+            .envs(self.settings.iter().copied())
+            .arg(format!("--run-dir={}", self.run_dir().display()))
+            .arg(format!("--host-root={}", self.host_root.display()))
+            .arg(format!(
+                "--cni-plugin={}",
+                env!("CARGO_BIN_EXE_redirect-cni")
+            ))
+            .arg(format!(
+                "--cni-net-dir={}",
+                self.folder.path().join("net.d").display()
+            ))
+            .arg(format!(
+                "--cni-bin-dir={}",
+                self.folder.path().join("bin").display()
+            ))
+            .arg(format!(
+                "--ztunnel-socket={}",
+                self.folder.path().join("zds.sock").display()
+            ))
+            .stdout(std::fs::File::create(self.folder.path().join("agent.log")).unwrap());
+        let spawn = move || command.process_group(0).spawn();
+        self.pair
+            .node
+            .spawn_thread_in("agent", spawn)
+            .unwrap()
+            .join()
+            .unwrap()
+            .unwrap()
+            .unwrap()
+    }
+
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(self.folder.path().join("agent.log")).unwrap()
+    }
+
+    pub(crate) fn kill_agent(&mut self) {
+        if let Some(mut agent) = self.agent.take() {
+            agent.kill().unwrap();
+            agent.wait().unwrap();
+        }
+    }
+
+    pub(crate) fn http(&self, path: &str) -> Option<String> {
+        let port = if path == "/metrics" { 15014 } else { 8000 };
+        let mut stream = connect(&self.pair.node, SocketAddr::from(([127, 0, 0, 1], port))).ok()?;
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
+        )
+        .ok()?;
+        std::io::read_to_string(&mut stream).ok()
+    }
+
+    /// Calls the installed plugin as a runtime would; the pod's namespace is reached through this very process.
+    pub(crate) fn plugin(&self, command: &str, uid: &str) -> Result<Value, String> {
+        self.plugin_for("web", command, uid)
+    }
+
+    fn pod_netns(&self) -> String {
+        use std::os::fd::{AsFd, AsRawFd};
+        let fd = self.pair.pod.as_fd().as_raw_fd();
+        format!("/proc/{}/fd/{fd}", std::process::id())
+    }
+
+    /// The agent's refusal of an ADD that times out. Unlike the plugin, this announces a short timeout and waits longer.
+    pub(crate) fn add_until_timeout(&self, uid: &str) -> String {
+        let body = json!({
+            "Netns": self.pod_netns(), "PodName": "web", "PodNamespace": "shop",
+            "ContainerID": format!("c-{uid}"), "PodUID": uid, "TimeoutMs": 200,
+            "IPs": FAMILIES.map(|family| json!({"Address": {"IP": pod_ip(family)}})),
+        })
+        .to_string();
+        let (path, length) = (plugin_api::ADD, body.len());
+        let request = format!(
+            "POST {path} HTTP/1.1\r\nHost: unix\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+        );
+        let mut stream = UnixStream::connect(self.run_dir().join(plugin_api::SOCKET)).unwrap();
+        stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        let answer = std::io::read_to_string(stream).unwrap();
+        assert!(answer.starts_with("HTTP/1.1 5"), "{answer}");
+        answer
+    }
+
+    pub(crate) fn plugin_for(&self, name: &str, command: &str, uid: &str) -> Result<Value, String> {
+        let netns = self.pod_netns();
+        let list = self.conflist();
+        let mut stdin = list["plugins"].as_array().unwrap().last().unwrap().clone();
+        let program = self
+            .folder
+            .path()
+            .join("bin")
+            .join(stdin["type"].as_str().unwrap());
+        for key in ["cniVersion", "name"] {
+            stdin[key] = list[key].clone();
+        }
+        stdin["prevResult"] = json!({"cniVersion": "1.1.0", "ips": FAMILIES.map(|family| json!({
+            "address": format!("{}/{}", pod_ip(family), if family == Family::V4 { 24 } else { 64 })
+        }))});
+        let mut child = Command::new(program)
+            .env_clear()
+            .envs([
+                ("CNI_COMMAND", command),
+                ("CNI_CONTAINERID", &*format!("c-{uid}")),
+                ("CNI_NETNS", &netns),
+                ("CNI_IFNAME", "eth0"),
+                (
+                    "CNI_ARGS",
+                    &format!("K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name};K8S_POD_UID={uid}"),
+                ),
+            ])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child
+            .stdin
+            .take()
+            .unwrap()
+            .write_all(stdin.to_string().as_bytes())
+            .unwrap();
+        let output = child.wait_with_output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        if output.status.success() {
+            Ok(serde_json::from_str(&text).unwrap_or(Value::Null))
+        } else {
+            Err(text)
+        }
+    }
+
+    pub(crate) fn annotation(&self) -> Option<String> {
+        let file = self.manifests().join(".status/Pod/shop/web/redirect.json");
+        let text = std::fs::read_to_string(file).ok()?;
+        let value: Value = serde_json::from_str(&text).unwrap();
+        Some(
+            value["metadata"]["annotations"]["ambient.istio.io/redirection"]
+                .as_str()?
+                .to_owned(),
+        )
+    }
+
+    pub(crate) fn until(&self, what: &str, condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + HANG_TIMEOUT;
+        while !condition() {
+            if Instant::now() > deadline {
+                panic!("{what}: never happened\n{}", self.log());
+            }
+            std::thread::park_timeout(Duration::from_millis(10));
+        }
+    }
+
+    pub(crate) fn rules(&self) -> bool {
+        !self
+            .pair
+            .pod
+            .enter(|| nftables::inspect(&[], &POD_TABLES))
+            .unwrap()
+            .unwrap()
+            .is_empty()
+    }
+
+    pub(crate) fn node_set_holds_the_pod(&self) -> bool {
+        let members = [(pod_ip(Family::V4), "u1".to_owned())].into();
+        let synced = self
+            .pair
+            .node
+            .enter(|| nftables::sync_set(NAT_TABLE, probe_set(Family::V4), &members));
+        synced.unwrap().unwrap() == nftables::Changed::No
+    }
+}
+
+/// A ztunnel that consents, or refuses, and notes what it is told. Lives on a thread of its own.
+pub(crate) struct Ztunnel {
+    pub(crate) said: std::sync::mpsc::Receiver<String>,
+    _stop: tokio::sync::oneshot::Sender<()>,
+}
+
+impl Ztunnel {
+    pub(crate) fn start(folder: &Path, error: &'static str) -> Self {
+        Self::greeting(folder, error, &[0x08, 0x01])
+    }
+
+    /// One that can let pods go, and never comes to an end with it.
+    pub(crate) fn gentle(folder: &Path) -> Self {
+        Self::greeting(folder, "", &[0x08, 0x01, 0xca, 0x3e, 0x01, 0x01])
+    }
+
+    fn greeting(folder: &Path, error: &'static str, hello: &'static [u8]) -> Self {
+        let (sender, said) = std::sync::mpsc::channel();
+        let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+        let path = folder.join("zds.sock");
+        std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
+            runtime.block_on(async {
+                tokio::select! {
+                    _ = stopped => {}
+                    () = serve(&path, error, hello, sender) => {}
+                }
+            });
+        });
+        Self { said, _stop: stop }
+    }
+
+    pub(crate) fn expect(&self, said: &str) {
+        let heard = self.said.recv_timeout(HANG_TIMEOUT).expect(said);
+        assert_eq!(heard, said);
+    }
+}
+
+/// How long a ztunnel takes to end what is open in a pod.
+pub(crate) const LETTING_GO: Duration = Duration::from_millis(150);
+
+async fn serve(path: &Path, error: &str, hello: &[u8], said: std::sync::mpsc::Sender<String>) {
+    let socket = SeqPacket::connect(path).unwrap();
+    socket.send(hello, None).await.unwrap();
+    loop {
+        let mut packet = socket.recv(1024).await.unwrap();
+        if packet.is_end() {
+            return;
+        }
+        let request = WorkloadRequest::decode(packet.bytes.as_slice()).unwrap();
+        let mut release = None;
+        let (heard, error) = match request.payload.unwrap() {
+            Payload::Add(add) => {
+                let netns = Netns::from_fd(packet.fds.remove(0)).unwrap();
+                let info = add.workload_info.unwrap();
+                (
+                    format!(
+                        "add {} {} {}",
+                        add.uid,
+                        info.service_account,
+                        netns.id().ino
+                    ),
+                    error,
+                )
+            }
+            Payload::Keep(keep) => (format!("keep {}", keep.uid), ""),
+            Payload::Del(del) => {
+                tokio::time::sleep(LETTING_GO).await;
+                (format!("del {}", del.uid), "")
+            }
+            Payload::Release(asked) => {
+                release = Some(proto::zds::Release {
+                    open: 1,
+                    plain: true,
+                });
+                (format!("release {}", asked.uid), "")
+            }
+            Payload::SnapshotSent(_) => ("snapshot".into(), ""),
+        };
+        let ack = proto::zds::WorkloadResponse {
+            payload: Some(proto::zds::workload_response::Payload::Ack(
+                proto::zds::Ack {
+                    error: error.into(),
+                    release,
+                },
+            )),
+        };
+        socket.send(&ack.encode_to_vec(), None).await.unwrap();
+        if said.send(heard).is_err() {
+            return;
+        }
+    }
+}
+
+pub(crate) fn add_of(lab: &Lab, uid: &str) -> String {
+    format!("add {uid} clerk {}", lab.pair.pod.id().ino)
+}
