@@ -121,6 +121,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             inpod: config.inpod.clone(),
             same_node: config.same_node.clone(),
             socks5: config.socks5,
+            socks5_handshake_timeout: config.socks5_handshake_timeout,
             tcp: config.tcp.clone(),
             hbone: config.hbone.clone(),
             baggage: config.baggage,

@@ -50,6 +50,7 @@ pub struct Config {
     pub local: Option<Local>,
     pub inpod: InPod,
     pub socks5: Socks5,
+    pub socks5_handshake_timeout: Duration,
     /// None: pods' DNS is not served.
     pub dns: Option<Dns>,
     /// Names the upstream servers, for pods' DNS and for endpoints that are known by a name.
@@ -148,6 +149,8 @@ pub struct ConfigWait {
     pub new_pod: Duration,
     /// For all its on-demand lookups.
     pub on_demand: Duration,
+    /// For a policy that its destination names; then it is denied.
+    pub policy: Duration,
 }
 
 /// How pods are learned of and which sockets are opened inside them.
@@ -276,6 +279,7 @@ impl Config {
                 workload: reader.duration("WORKLOAD_WAIT_TIMEOUT"),
                 new_pod: reader.duration("NEW_POD_WAIT_TIMEOUT"),
                 on_demand: reader.duration("XDS_ON_DEMAND_TIMEOUT"),
+                policy: reader.duration("POLICY_WAIT_TIMEOUT"),
             },
             ca,
             token: read::token(&mut reader),
@@ -285,6 +289,7 @@ impl Config {
             handover: read::handover(&mut reader, &inpod),
             inpod,
             socks5: reader.either("UNSTABLE_ENABLE_SOCKS5", Socks5::On, Socks5::Off),
+            socks5_handshake_timeout: reader.duration("SOCKS5_HANDSHAKE_TIMEOUT"),
             dns,
             resolv_conf: reader.text_with_default("RESOLV_CONF").into(),
             same_node: read::same_node(&mut reader),

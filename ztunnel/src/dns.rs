@@ -13,7 +13,7 @@
 //! tells of the pods, but not of these names.
 //!
 //! Bounds: [`QUERIES_PER_POD`], [`QUERIES_PER_NODE`], [`CONNECTIONS_PER_POD`], [`QUERIES_PER_CONNECTION`], and those of [`cache`]; a query has at
-//! most [`message::MAX_QUERY`] bytes; a connection without a query in [`IDLE`] is closed. The listeners are on the pod's
+//! most [`message::MAX_QUERY`] bytes; a connection without a query in `DNS_TCP_IDLE_TIMEOUT` is closed. The listeners are on the pod's
 //! loopback, so that only the pod itself can ask.
 
 pub mod answer;
@@ -28,7 +28,6 @@ pub mod upstreams;
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mesh::Workload;
 use ops::metrics::Metrics;
@@ -53,8 +52,6 @@ pub const QUERIES_PER_NODE: usize = 4096;
 pub const CONNECTIONS_PER_POD: usize = 32;
 /// Of one TCP connection; further ones wait there.
 pub const QUERIES_PER_CONNECTION: usize = 16;
-/// How long a TCP connection is kept without a query, and how long its client may take to read an answer.
-pub const IDLE: Duration = Duration::from_secs(5);
 
 /// What all pods of the node share.
 pub struct Resolver {

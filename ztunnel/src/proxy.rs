@@ -111,6 +111,7 @@ pub struct Settings {
     pub inpod: InPod,
     pub same_node: SameNode,
     pub socks5: Socks5,
+    pub socks5_handshake_timeout: Duration,
     pub tcp: Tcp,
     pub hbone: hbone::Config,
     pub baggage: Baggage,

@@ -8,7 +8,7 @@
 //! The reply says how connecting went, and so comes only when that is known. A client is of this pod, since nobody else
 //! reaches its loopback; who that is, is proven by the pod's address in the namespace, as everywhere.
 //!
-//! Bounds: a client has [`LONGEST_HANDSHAKE`] to say what it wants, and counts as one of its pod's connections meanwhile.
+//! Bounds: a client has `SOCKS5_HANDSHAKE_TIMEOUT` to say what it wants, and counts as one of its pod's connections meanwhile.
 
 mod handshake;
 mod reply;
@@ -35,8 +35,6 @@ use crate::proxy::{PodProxy, canonical};
 use crate::record::Reporter;
 use ops::workers::WorkerId;
 
-/// How long a client may take until its request is complete.
-pub const LONGEST_HANDSHAKE: Duration = Duration::from_secs(10);
 /// How long a client that was refused may take to close.
 const FAREWELL: Duration = Duration::from_secs(1);
 /// What such a client may have sent, without being reset before it has read the reply.
@@ -53,7 +51,8 @@ pub async fn serve(pod: Arc<PodProxy>, worker: WorkerId, mut client: TcpStream, 
         pod.refuse_early(Reporter::Source, shown(&pod, peer), destination, failure);
     };
     let mut handshake = Handshake::default();
-    let shaken = timeout(LONGEST_HANDSHAKE, shake_hands(&mut client, &mut handshake)).await;
+    let limit = pod.shared.settings.socks5_handshake_timeout;
+    let shaken = timeout(limit, shake_hands(&mut client, &mut handshake)).await;
     let target = match shaken {
         Ok(Ok(target)) => target,
         Ok(Err(Unserved::Gone)) => {
@@ -71,7 +70,7 @@ pub async fn serve(pod: Arc<PodProxy>, worker: WorkerId, mut client: TcpStream, 
             return farewell(client, &handshake.dismissal()).await;
         }
         Err(_) => {
-            refuse(reached, &Failure::Socks5Slow(LONGEST_HANDSHAKE));
+            refuse(reached, &Failure::Socks5Slow(limit));
             return farewell(client, &handshake.dismissal()).await;
         }
     };

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ops::variables::Reader;
 
@@ -13,6 +14,8 @@ pub struct Dns {
     /// The cluster's domain, in lower case and without a dot at its ends.
     pub cluster_domain: Arc<str>,
     pub preferred_namespace: Option<Arc<str>>,
+    /// How long a TCP connection may go without a query, or leave a response unread.
+    pub tcp_idle_timeout: Duration,
 }
 
 /// Where pods' queries are taken: on a loopback, since capture rules lead there and nobody else can come.
@@ -91,7 +94,9 @@ pub(super) fn dns(
     let preferred_namespace = reader
         .text("PREFERED_SERVICE_NAMESPACE")
         .filter(|namespace| !namespace.is_empty());
+    let tcp_idle_timeout = reader.duration("DNS_TCP_IDLE_TIMEOUT");
     on.then(|| Dns {
+        tcp_idle_timeout,
         listen,
         cluster_domain: cluster_domain.into(),
         preferred_namespace: preferred_namespace.map(Arc::from),

@@ -93,6 +93,10 @@ fn an_empty_environment_yields_the_defaults() {
     assert_eq!(config.config_wait.workload, Duration::from_secs(5));
     assert_eq!(config.config_wait.new_pod, Duration::from_secs(15));
     assert_eq!(config.config_wait.on_demand, Duration::from_secs(5));
+    assert_eq!(config.config_wait.policy, Duration::from_secs(5));
+    assert_eq!(config.socks5_handshake_timeout, Duration::from_secs(10));
+    let dns = config.dns.as_ref().unwrap();
+    assert_eq!(dns.tcp_idle_timeout, Duration::from_secs(5));
     assert_eq!(config.workers, 2);
     assert_eq!(config.hbone.stream_window, 4 << 20);
     assert_eq!(

@@ -234,6 +234,21 @@ pub const VARIABLES: &[Variable] = &[
         "time after the probation until a replaced process drops the state that only new connections need",
     ),
     variable(
+        "DNS_TCP_IDLE_TIMEOUT",
+        "5s",
+        "time a pod's DNS connection may go without a query, or leave a response unread",
+    ),
+    variable(
+        "SOCKS5_HANDSHAKE_TIMEOUT",
+        "10s",
+        "time a SOCKS5 client has to complete its request",
+    ),
+    variable(
+        "POLICY_WAIT_TIMEOUT",
+        "5s",
+        "time a connection waits for a policy that its destination names, before it is denied",
+    ),
+    variable(
         "WORKLOAD_WAIT_TIMEOUT",
         "5s",
         "time a connection waits for the control plane to describe its local pod",

@@ -27,7 +27,7 @@ use super::cache::Cache;
 use super::lookup::{Arrival, Refusal};
 use super::message::{MAX_QUERY, QueryError};
 use super::upstreams::framed;
-use super::{CONNECTIONS_PER_POD, IDLE, QUERIES_PER_CONNECTION, QUERIES_PER_POD, Resolver};
+use super::{CONNECTIONS_PER_POD, QUERIES_PER_CONNECTION, QUERIES_PER_POD, Resolver};
 use crate::config::{DnsListen, InPod, Ipv6, PortReuse};
 use crate::proxy::PodProxy;
 
@@ -225,9 +225,10 @@ impl Asking {
             peer,
             listener,
         };
+        let idle_timeout = self.resolver.settings.tcp_idle_timeout;
         tokio::join!(
             self.read_queries(reading, arrival, responses),
-            write_responses(writing, queue)
+            write_responses(writing, queue, idle_timeout)
         );
     }
 
@@ -239,6 +240,7 @@ impl Asking {
         responses: mpsc::Sender<Vec<u8>>,
     ) {
         let drain = self.pod.drain_signal();
+        let idle_timeout = self.resolver.settings.tcp_idle_timeout;
         let mut under_way = JoinSet::new();
         loop {
             while under_way.len() >= QUERIES_PER_CONNECTION {
@@ -249,7 +251,7 @@ impl Asking {
                 biased;
                 () = drain.requested() => break,
                 () = responses.closed() => break,
-                read = timeout(IDLE, read_message(&mut reading)) => match read {
+                read = timeout(idle_timeout, read_message(&mut reading)) => match read {
                     Ok(Ok(message)) => message,
                     Ok(Err(_)) | Err(_) => break,
                 },
@@ -295,9 +297,13 @@ async fn read_message(reading: &mut OwnedReadHalf) -> io::Result<Vec<u8>> {
     Ok(message)
 }
 
-async fn write_responses(mut writing: OwnedWriteHalf, mut queue: mpsc::Receiver<Vec<u8>>) {
+async fn write_responses(
+    mut writing: OwnedWriteHalf,
+    mut queue: mpsc::Receiver<Vec<u8>>,
+    idle_timeout: Duration,
+) {
     while let Some(response) = queue.recv().await {
-        let written = timeout(IDLE, writing.write_all(&framed(&response))).await;
+        let written = timeout(idle_timeout, writing.write_all(&framed(&response))).await;
         if !matches!(written, Ok(Ok(()))) {
             return;
         }

@@ -2,7 +2,6 @@
 //! Whether a connection may reach this pod: asked when it opens, and again whenever the answer may have changed.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use mesh::{Decision, DenyReason, Workload};
 use tokio::time::{Instant, sleep_until};
@@ -15,9 +14,6 @@ use crate::failure::Failure;
 use crate::route;
 use crate::trial::{self, Candidates, Change, Traffic, Trials};
 
-/// How long a connection waits for a policy that its destination names; then it is denied.
-const POLICY_PATIENCE: Duration = Duration::from_secs(5);
-
 const HAS_LEFT: &str = "allowed: the pod has left the mesh";
 
 impl PodProxy {
@@ -25,7 +21,7 @@ impl PodProxy {
     /// the mesh, plaintext that is denied waits for the control plane to say so: peers may have heard it before us.
     pub async fn authorize(&self, facts: &InboundFacts) -> Result<Arc<str>, Failure> {
         let mut changes = self.shared.mesh.authorization_changes();
-        let deadline = Instant::now() + POLICY_PATIENCE;
+        let deadline = Instant::now() + self.shared.settings.config_wait.policy;
         loop {
             changes.borrow_and_update();
             if self.is_free(facts) {
@@ -172,7 +168,7 @@ impl PodProxy {
             } else {
                 since.get_or_insert_with(Instant::now);
             }
-            since.map(|since| since + POLICY_PATIENCE)
+            since.map(|since| since + self.shared.settings.config_wait.policy)
         };
         let now = Instant::now();
         let free = self.is_leaving() && self.is_plain();
