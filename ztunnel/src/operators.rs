@@ -177,19 +177,18 @@ mod tests {
         let second = Operators::open(&ports, tables("second"), handed).expect("opens");
         first.halt();
         second.serve(&drain).expect("serves");
-        // The first one's servers end in a moment of their own.
-        for _ in 0..100 {
-            if ask(stats).await.expect("answers").ends_with("second") {
-                break;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
         for port in [admin, stats, readiness] {
-            assert!(ask(port).await.expect("answers").ends_with("second"));
+            until_served_by(port, "second").await;
         }
         second.halt();
         first.serve(&drain).expect("serves again");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        assert!(ask(admin).await.expect("answers").ends_with("first"));
+        until_served_by(admin, "first").await;
+    }
+
+    /// A halted server ends in a task of its own, and may answer until then. Every request must get an answer.
+    async fn until_served_by(port: u16, name: &str) {
+        let asking = async { while !ask(port).await.expect("answers").ends_with(name) {} };
+        let limit = std::time::Duration::from_secs(60);
+        tokio::time::timeout(limit, asking).await.expect(name);
     }
 }

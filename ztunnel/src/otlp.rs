@@ -370,7 +370,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let is_dropped = tokio::time::timeout(Duration::from_secs(20), is_dropped);
+        let is_dropped = tokio::time::timeout(Duration::from_secs(60), is_dropped);
         is_dropped.await.expect("counted");
         // Somebody else may have that address here.
         serves(&mesh, address, "elsewhere");
@@ -380,7 +380,7 @@ mod tests {
         );
         serves(&mesh, address, "");
         exporter.tell(to, record(&ended(&labels)));
-        let told = tokio::time::timeout(Duration::from_secs(20), told.recv()).await;
+        let told = tokio::time::timeout(Duration::from_secs(60), told.recv()).await;
         let told = told.expect("in time").expect("told");
         let of = &told.resource_logs[0];
         let resource = of.resource.as_ref().expect("there");

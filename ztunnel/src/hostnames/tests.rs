@@ -77,7 +77,7 @@ impl World {
         let conf = files.path().join("resolv.conf");
         std::fs::write(
             &conf,
-            format!("nameserver {SERVER}\noptions timeout:1 attempts:1\n"),
+            format!("nameserver {SERVER}\noptions timeout:30 attempts:1\n"),
         )
         .unwrap();
         let metrics = Metrics::default();
@@ -223,13 +223,18 @@ async fn many_who_need_a_host_ask_once_and_its_answer_is_kept_as_long_as_it_says
         one.unwrap();
     }
     assert_eq!(world.asked(), 2, "once for each family");
+    let start = Instant::now();
     world.resolve("short.example", "10.0.0.1").await.unwrap();
     world.resolve("short.example", "10.0.0.1").await.unwrap();
-    assert_eq!(world.asked(), 4, "it is kept for a second at least");
+    let asked = world.asked();
+    assert!(
+        asked == 4 || start.elapsed() >= KEPT.0,
+        "it is kept for a second at least"
+    );
     tokio::time::sleep(KEPT.0).await;
     world.resolve("short.example", "10.0.0.1").await.unwrap();
     world.resolve("both.example", "10.0.0.1").await.unwrap();
-    assert_eq!(world.asked(), 6);
+    assert_eq!(world.asked(), asked + 2);
 }
 
 #[tokio::test]

@@ -264,7 +264,7 @@ async fn a_connection_is_told_to_the_collectors_of_its_own_side() {
     let open = |reporter| bench.recorder.open(bench.worker, opening(reporter));
     open(Reporter::Source).close(Ok(()));
     open(Reporter::Destination).close(Err(refused()));
-    let patience = std::time::Duration::from_secs(20);
+    let patience = std::time::Duration::from_secs(60);
     let first = tokio::time::timeout(patience, told.recv()).await;
     let first = format!("{:?}", first.expect("in time").expect("told"));
     for part in ["inbound", "cart-0", "CONNECT", "bytes_recv"] {

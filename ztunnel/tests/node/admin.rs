@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
+use std::time::Instant;
 
 use prost::Message as _;
 use serde_json::Value;
 use ztunnel::admin::pprof_format::Profile;
 
-use crate::harness::{Node, deny_client, echoes, is_reset};
+use crate::harness::{HANG_TIMEOUT, Node, deny_client, echoes};
 
 /// The head and the body of an answer.
 fn parts(answer: &[u8]) -> (String, &[u8]) {
@@ -44,8 +45,8 @@ fn has_keys(object: &Value, keys: &[&str]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dump_has_the_shape_that_istioctl_reads() {
     let (node, _agent) = Node::start(vec![deny_client("stays-out")]).await;
-    let mut denied = node.connect().unwrap();
-    assert!(is_reset(&mut denied));
+    node.until_policy("stays-out").await;
+    node.assert_all_refused();
     let all = dump(&node);
     has_keys(
         &all,
@@ -187,10 +188,8 @@ async fn a_processor_profile_names_what_ran() {
         let path = "GET /debug/pprof/profile?seconds=1&frequency=1000";
         // A sample says where a thread was, and one second on a busy machine may hold few of them.
         let mut answer = node.ask(15000, path, "");
-        for _ in 0..10 {
-            if names_what_ran(&answer) {
-                break;
-            }
+        let deadline = Instant::now() + HANG_TIMEOUT;
+        while !names_what_ran(&answer) && Instant::now() < deadline {
             answer = node.ask(15000, path, "");
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);

@@ -99,7 +99,7 @@ impl ControlPlane {
             });
         };
         node.spawn_thread_in("control-plane", serve).unwrap();
-        is_ready.recv_timeout(Duration::from_secs(10)).unwrap();
+        is_ready.recv_timeout(crate::harness::HANG_TIMEOUT).unwrap();
         plane
     }
 

@@ -3,25 +3,28 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use capture::Netns;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
 
-use crate::harness::{Node, SERVER, SERVICE};
+use crate::harness::{
+    Agent, HANG_TIMEOUT, LONG_DNS_TIMEOUT, Node, SERVER, SERVICE, SHORT_WORKLOAD_WAIT,
+};
 
 const PORT: u16 = 15053;
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const ECHO: &str = "echo.default.svc.cluster.local";
-/// More than a young pod is waited for.
-const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Answers every question with bytes that no library would write, after a while that the name gives.
+/// Answers every question with bytes that no library would write. Names with `slow` wait for [`Self::release`].
 struct Upstream {
     asked: Arc<AtomicU32>,
+    released: Arc<OnceLock<()>>,
 }
 
 impl Upstream {
@@ -31,12 +34,16 @@ impl Upstream {
         let udp = netns.enter(|| UdpSocket::bind(address)).unwrap().unwrap();
         let tcp = netns.enter(|| TcpListener::bind(address)).unwrap().unwrap();
         let count = Arc::clone(&asked);
+        let released = Arc::new(OnceLock::new());
+        let (udp_released, tcp_released) = (Arc::clone(&released), Arc::clone(&released));
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok((length, client)) = udp.recv_from(&mut buffer) {
                 count.fetch_add(1, Ordering::Relaxed);
                 let (query, udp) = (buffer[..length].to_vec(), udp.try_clone().unwrap());
+                let released = Arc::clone(&udp_released);
                 std::thread::spawn(move || {
+                    hold_if_slow(&query, &released);
                     if let Some(response) = respond(&query) {
                         udp.send_to(&response, client).unwrap();
                     }
@@ -46,15 +53,21 @@ impl Upstream {
         std::thread::spawn(move || {
             for socket in tcp.incoming() {
                 let mut socket = socket.unwrap();
+                let released = Arc::clone(&tcp_released);
                 std::thread::spawn(move || {
                     let query = read_framed(&mut socket).unwrap();
+                    hold_if_slow(&query, &released);
                     let mut response = respond(&query).unwrap();
                     response.extend(vec![b'+'; 20_000]);
                     write_framed(&mut socket, &response);
                 });
             }
         });
-        Self { asked }
+        Self { asked, released }
+    }
+
+    fn release(&self) {
+        self.released.set(()).unwrap();
     }
 
     fn asked(&self) -> u32 {
@@ -62,13 +75,16 @@ impl Upstream {
     }
 }
 
+fn hold_if_slow(query: &[u8], released: &OnceLock<()>) {
+    if query.windows(4).any(|found| found == b"slow") {
+        released.wait();
+    }
+}
+
 fn respond(query: &[u8]) -> Option<Vec<u8>> {
     let asked_for = |word: &[u8]| query.windows(word.len()).any(|found| found == word);
     if asked_for(b"silence") {
         return None;
-    }
-    if asked_for(b"slow") {
-        std::thread::park_timeout(Duration::from_millis(700));
     }
     let mut response = query.to_vec();
     if asked_for(b"holds") {
@@ -85,7 +101,8 @@ fn respond(query: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn question(name: &str, record_type: u16) -> Vec<u8> {
-    let mut packet = Packet::new_query(rand::random());
+    static NEXT_ID: AtomicU16 = AtomicU16::new(1);
+    let mut packet = Packet::new_query(NEXT_ID.fetch_add(1, Ordering::Relaxed));
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
     packet.questions.push(Question::new(
         Name::new_unchecked(name),
@@ -125,7 +142,7 @@ fn udp_in(pod: &Netns, to: IpAddr) -> UdpSocket {
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = pod.enter(|| UdpSocket::bind((any, 0))).unwrap().unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     socket.connect((to, PORT)).unwrap();
     socket
 }
@@ -133,7 +150,7 @@ fn udp_in(pod: &Netns, to: IpAddr) -> UdpSocket {
 fn tcp_in(pod: &Netns) -> TcpStream {
     let connect = || TcpStream::connect((LOOPBACK, PORT));
     let socket = pod.enter(connect).unwrap().unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     socket
 }
 
@@ -182,9 +199,30 @@ fn reason(message: &[u8]) -> String {
 
 const LOGGED: (&str, &str) = ("RUST_LOG", "info,ztunnel=debug,dns=debug");
 
+/// A node that waits as long as it may for its upstream server.
+async fn start(settings: &[(&str, &str)]) -> (Node, Agent) {
+    Node::start_with_settings(&[&[LONG_DNS_TIMEOUT], settings].concat()).await
+}
+
+/// Sends `count` queries for `name`, each from a socket of its own, and waits until all are forwarded.
+async fn forwarded(node: &Node, upstream: &Upstream, name: &str, count: u32) -> Vec<UdpSocket> {
+    let mut sockets = Vec::new();
+    for sent in 1..=count {
+        let socket = udp_in(&node.client, LOOPBACK);
+        socket.send(&with_edns(question(name, 1))).unwrap();
+        sockets.push(socket);
+        // In batches that fit the receive buffer of a listener.
+        if sent % 64 == 0 || sent == count {
+            node.eventually("forwarded", |_| upstream.asked() >= sent)
+                .await;
+        }
+    }
+    sockets
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn names_of_the_mesh_are_answered_over_both_transports_and_families() {
-    let (node, _agent) = Node::start_with_settings(&[LOGGED]).await;
+    let (node, _agent) = start(&[LOGGED]).await;
     let upstream = Upstream::start(&node.server);
     let vip = SERVICE.to_string();
     for name in [ECHO, "echo", "echo.default", "Echo.Default.svc"] {
@@ -234,7 +272,7 @@ async fn names_of_the_mesh_are_answered_over_both_transports_and_families() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn everything_else_comes_back_as_the_upstream_gave_it() {
-    let (node, _agent) = Node::start(vec![]).await;
+    let (node, _agent) = start(&[]).await;
     let upstream = Upstream::start(&node.server);
     // Types known and unknown, and one of a name that the mesh has.
     for (name, record_type) in [
@@ -263,7 +301,7 @@ async fn everything_else_comes_back_as_the_upstream_gave_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_still_holds_is_not_asked_for_again_by_the_same_pod() {
-    let (node, _agent) = Node::start_with_settings(&[LOGGED]).await;
+    let (node, _agent) = start(&[LOGGED]).await;
     let upstream = Upstream::start(&node.server);
     for pod in [&node.client, &node.client, &node.server, &node.client] {
         let asked = question("holds.example", 1);
@@ -281,41 +319,36 @@ async fn what_still_holds_is_not_asked_for_again_by_the_same_pod() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_upstream_is_a_failure_with_a_reason_and_stops_no_name_of_the_mesh() {
-    let (node, _agent) = Node::start(vec![]).await;
+async fn a_pod_has_no_more_than_256_queries_under_way() {
+    let (node, _agent) = start(&[]).await;
     let upstream = Upstream::start(&node.server);
-    let ask = |_| {
-        let socket = udp_in(&node.client, LOOPBACK);
-        socket
-            .send(&with_edns(question("silence.example", 1)))
-            .unwrap();
-        socket
-    };
-    // In halves: the kernel keeps no more than 256 for a listener.
-    let mut sockets: Vec<UdpSocket> = (0..150).map(ask).collect();
-    node.eventually("forwarded", |_| upstream.asked() >= 150)
-        .await;
-    sockets.extend((0..150).map(ask));
-    let refused: Vec<String> = sockets
-        .iter()
-        .map(|socket| {
-            let response = receive(socket).unwrap();
-            assert_eq!(code(&response), 2);
-            reason(&response)
-        })
-        .collect();
-    let told = |part: &str| {
-        refused
-            .iter()
-            .filter(|reason| reason.contains(part))
-            .count()
-    };
-    assert_eq!(told("256 queries of this pod"), 300 - 256);
-    assert_eq!(told("10.77.0.2:53: no answer within 1s"), 256);
+    let waiting = forwarded(&node, &upstream, "slow.example", 256).await;
+    for _ in 0..44 {
+        let query = with_edns(question("slow.example", 1));
+        let response = over_udp(&node.client, LOOPBACK, &query);
+        assert_eq!(code(&response), 2);
+        assert!(reason(&response).contains("256 queries of this pod"));
+    }
+    upstream.release();
+    for socket in &waiting {
+        assert_eq!(code(&receive(socket).unwrap()), 0x0b);
+    }
     assert_eq!(
         node.counted("culvert_dns_refused_total", &["reason=\"pod_busy\""]),
         44
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_upstream_is_a_failure_with_a_reason_and_stops_no_name_of_the_mesh() {
+    let (node, _agent) = Node::start(vec![]).await;
+    let upstream = Upstream::start(&node.server);
+    let start = Instant::now();
+    for socket in forwarded(&node, &upstream, "silence.example", 256).await {
+        let response = receive(&socket).unwrap();
+        assert_eq!(code(&response), 2);
+        assert!(reason(&response).contains("10.77.0.2:53: no answer within 1s"));
+    }
     assert_eq!(
         node.counted("culvert_dns_refused_total", &["reason=\"upstream\""]),
         256
@@ -333,17 +366,20 @@ async fn a_silent_upstream_is_a_failure_with_a_reason_and_stops_no_name_of_the_m
         "{dump}"
     );
     assert!(dump.contains("\"10.77.0.2:53\""), "{dump}");
+    node.logged(&["DNS query refused"]).await;
     let warnings = node
         .log()
         .lines()
         .filter(|line| line.contains("DNS query refused"))
         .count();
-    assert!((1..=40).contains(&warnings), "{warnings} warnings");
+    // The log is limited to 10 a second.
+    let seconds = start.elapsed().as_secs() as usize + 2;
+    assert!(warnings <= 10 * seconds, "{warnings} in {seconds} s");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pod_that_the_mesh_does_not_know_is_refused() {
-    let (node, agent) = Node::start(vec![]).await;
+    let (node, agent) = start(&SHORT_WORKLOAD_WAIT).await;
     let stranger = Netns::create().unwrap();
     stranger.loopback_up().unwrap();
     assert_eq!(agent.add("stranger", &stranger).await, "");
@@ -356,7 +392,7 @@ async fn a_pod_that_the_mesh_does_not_know_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_messages_cost_nothing_but_themselves() {
-    let (mut node, _agent) = Node::start(vec![]).await;
+    let (mut node, _agent) = start(&[]).await;
     let socket = udp_in(&node.client, LOOPBACK);
     let good = question(ECHO, 1);
     // Too short to be answered.
@@ -381,15 +417,21 @@ async fn hostile_messages_cost_nothing_but_themselves() {
     check(&changed(5, 9), 1);
     check(&changed(12, 0xff), 1);
     check(&question(ECHO, 252), 4);
-    for _ in 0..2000 {
+    let _upstream = Upstream::start(&node.server);
+    let mut rng = StdRng::seed_from_u64(1);
+    for sent in 1..=2000 {
         let mut message = good.clone();
         for _ in 0..4 {
-            let at = rand::random_range(0..message.len());
-            message[at] = rand::random();
+            let at = rng.random_range(0..message.len());
+            message[at] = rng.random();
         }
         socket
-            .send(&message[..rand::random_range(0..=message.len())])
+            .send(&message[..rng.random_range(0..=message.len())])
             .unwrap();
+        // Waits for the proxy to catch up: a full receive buffer would drop what follows.
+        if sent % 50 == 0 {
+            assert_eq!(addresses(&over_udp(&node.client, LOOPBACK, &good)).len(), 1);
+        }
     }
     // A length that is not kept, a length of nothing, and a message that is too long.
     let mut half = tcp_in(&node.client);
@@ -408,9 +450,9 @@ async fn hostile_messages_cost_nothing_but_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_carries_many_queries_and_is_closed_when_idle() {
-    let (node, _agent) = Node::start(vec![]).await;
-    let _upstream = Upstream::start(&node.server);
+async fn a_connection_carries_many_queries_and_a_slow_one_holds_up_no_other() {
+    let (node, _agent) = start(&[]).await;
+    let upstream = Upstream::start(&node.server);
     let mut socket = tcp_in(&node.client);
     let slow = question("slow.example", 1);
     write_framed(&mut socket, &slow);
@@ -419,33 +461,34 @@ async fn a_connection_carries_many_queries_and_is_closed_when_idle() {
         write_framed(&mut socket, message);
     }
     let mut ids: Vec<[u8; 2]> = Vec::new();
-    for _ in 0..=quick.len() {
+    for _ in 0..quick.len() {
         let response = read_framed(&mut socket).unwrap();
         ids.push([response[0], response[1]]);
     }
-    assert_eq!(
-        ids.last(),
-        Some(&[slow[0], slow[1]]),
-        "the slow one held the others up"
-    );
-    ids.pop();
     let mut asked: Vec<[u8; 2]> = quick.iter().map(|query| [query[0], query[1]]).collect();
     asked.sort();
     ids.sort();
     assert_eq!(ids, asked);
-    let idle_since = Instant::now();
-    let mut rest = Vec::new();
-    socket.read_to_end(&mut rest).unwrap();
-    let idle = idle_since.elapsed();
-    assert!(
-        (Duration::from_secs(3)..Duration::from_secs(7)).contains(&idle),
-        "closed after {idle:?}"
-    );
+    upstream.release();
+    assert_eq!(read_framed(&mut socket).unwrap()[..2], slow[..2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_connection_is_closed() {
+    let (node, _agent) = start(&[("DNS_TCP_IDLE_TIMEOUT", "300ms")]).await;
+    let (mut socket, sent) = node.while_stopped(|| {
+        let mut socket = tcp_in(&node.client);
+        write_framed(&mut socket, &question(ECHO, 1));
+        (socket, Instant::now())
+    });
+    assert_eq!(addresses(&read_framed(&mut socket).unwrap()).len(), 1);
+    assert_eq!(socket.read(&mut [0]).unwrap(), 0);
+    assert!(sent.elapsed() >= Duration::from_millis(300));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_frees_the_port_at_once_and_answers_what_it_has_taken() {
-    let (mut node, _agent) = Node::start(vec![]).await;
+    let (mut node, _agent) = start(&[]).await;
     let upstream = Upstream::start(&node.server);
     let early = udp_in(&node.client, LOOPBACK);
     early.send(&question("slow.example", 1)).unwrap();
@@ -462,6 +505,7 @@ async fn a_drain_frees_the_port_at_once_and_answers_what_it_has_taken() {
         sent.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     })
     .await;
+    upstream.release();
     assert_eq!(code(&receive(&early).unwrap()), 0x0b);
     assert_eq!(code(&read_framed(&mut connection).unwrap()), 0x0b);
     assert!(node.exited().await.success());

@@ -3,19 +3,19 @@
 //! nothing.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use capture::seqpacket::SeqPacket;
 use prost::Message as _;
 use proto::handover::{Hello, Request, Response, request, response};
 
-use crate::harness::{Node, echoes};
+use crate::harness::{HANG_TIMEOUT, Node, SHORT_PROBATION, echoes};
 
 const TAKEN_OVER: &str = "this process serves in its place";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_process_takes_over_and_the_old_one_carries_on_what_is_open_and_then_ends() {
-    let (mut node, _agent) = Node::start(vec![]).await;
+    let (mut node, _agent) = Node::start_with_settings(&[SHORT_PROBATION]).await;
     let mut before = node.connect().unwrap();
     echoes(&mut before, b"before").unwrap();
 
@@ -54,39 +54,54 @@ async fn a_new_process_takes_over_and_the_old_one_carries_on_what_is_open_and_th
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_connection_is_refused_while_processes_change() {
-    let (node, _agent) = Node::start(vec![]).await;
+    let (node, _agent) = Node::start_with_settings(&[SHORT_PROBATION]).await;
     let node = Arc::new(node);
+    // It keeps the first process alive, so that its report marks the end of the probation.
+    let mut held = node.connect().unwrap();
+    echoes(&mut held, b"held").unwrap();
     let stop = Arc::new(AtomicBool::new(false));
-    let knocking: Vec<_> = (0..4)
-        .map(|_| {
-            let (node, stop) = (Arc::clone(&node), Arc::clone(&stop));
-            std::thread::spawn(move || {
-                let mut served = 0_u32;
-                while !stop.load(Ordering::Relaxed) {
-                    let mut socket = node.connect().expect("is accepted");
-                    echoes(&mut socket, b"knock").expect("is served");
-                    served += 1;
-                }
-                served
-            })
+    let served = [(); 4].map(|()| Arc::new(AtomicU32::new(0)));
+    let knocking = served.clone().map(|served| {
+        let (node, stop) = (Arc::clone(&node), Arc::clone(&stop));
+        std::thread::spawn(move || {
+            while !stop.load(Ordering::Relaxed) {
+                let mut socket = node.connect().expect("is accepted");
+                echoes(&mut socket, b"knock").expect("is served");
+                served.fetch_add(1, Ordering::Relaxed);
+            }
         })
-        .collect();
+    });
+    let until_each_is_served = async || {
+        for count in &served {
+            count.store(0, Ordering::Relaxed);
+        }
+        node.eventually("20 more connections of each client", |_| {
+            assert!(!knocking.iter().any(|thread| thread.is_finished()));
+            served
+                .iter()
+                .all(|count| count.load(Ordering::Relaxed) > 20)
+        })
+        .await;
+    };
+    until_each_is_served().await;
     let mut others = Vec::new();
     for log in ["log2", "log3"] {
-        let next = node.start_successor(log, &[]);
+        let next = node.start_successor(log, &[SHORT_PROBATION]);
         let agent = node.accept_agent().await;
         node.hand_over(&agent).await;
         next.logged(TAKEN_OVER).await;
-        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-        if log == "log2" {
-            // Only a process that is past its probation may be relieved itself.
-            tokio::time::sleep(ztunnel::handover::PROBATION).await;
-        }
+        // Only a process that is past its probation may be relieved itself.
+        node.eventually("the report of the process before", |node| {
+            node.get(15000, "/config_dump")
+                .contains("\"secondsSinceHandover\"")
+        })
+        .await;
+        until_each_is_served().await;
         others.push((next, agent));
     }
     stop.store(true, Ordering::Relaxed);
     for thread in knocking {
-        assert!(thread.join().expect("no knock failed") > 20);
+        thread.join().expect("no knock failed");
     }
 }
 
@@ -149,13 +164,27 @@ async fn whoever_speaks_another_version_or_nonsense_is_turned_away_with_the_reas
     let answer = response_of(&channel).await;
     assert!(matches!(answer, Some(response::Kind::Refused(_))));
     drop(channel);
-    assert!(ask(&node, 1).await.is_ok());
+    assert_eq!(ask_when_free(&node, 1).await, Ok(()));
     use std::os::unix::fs::MetadataExt as _;
     let mode = std::fs::metadata(node.handover_socket()).unwrap().mode();
     assert_eq!(mode & 0o777, 0o600);
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"as before").unwrap();
     assert!(node.is_running());
+}
+
+/// As [`ask`], once the process is done with the previous caller.
+async fn ask_when_free(node: &Node, version: u32) -> Result<(), String> {
+    let asking = async {
+        loop {
+            match ask(node, version).await {
+                Err(reason) if reason.contains("just now") => {}
+                answer => return answer,
+            }
+        }
+    };
+    let answer = tokio::time::timeout(HANG_TIMEOUT, asking).await;
+    answer.expect("it stays busy")
 }
 
 /// Says hello as a successor of this version; the reason where it is refused.
@@ -178,7 +207,7 @@ async fn ask(node: &Node, version: u32) -> Result<(), String> {
 }
 
 async fn response_of(channel: &SeqPacket) -> Option<response::Kind> {
-    let packet = tokio::time::timeout(std::time::Duration::from_secs(10), channel.recv(4096));
+    let packet = tokio::time::timeout(HANG_TIMEOUT, channel.recv(4096));
     let packet = packet.await.expect("answers").unwrap();
     Response::decode(packet.bytes.as_slice()).unwrap().kind
 }

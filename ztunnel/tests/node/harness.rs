@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use capture::Netns;
 use capture::seqpacket::{SeqPacket, SeqPacketListener};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use prost::Message;
 use proto::security::{Authorization, Clause, Match, Rule, StringMatch, string_match};
@@ -34,7 +35,27 @@ pub(crate) const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 9);
 /// On the client's loopback too, and unknown to the mesh.
 pub(crate) const UNKNOWN: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 8);
 pub(crate) const APPLICATION_PORT: u16 = 8080;
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Only guards against a hang.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timers that no test may overrun by being slow. A test that waits for one sets it short.
+const LONG_TIMERS: [&str; 5] = [
+    "CONNECTION_TERMINATION_DEADLINE",
+    "DNS_TCP_IDLE_TIMEOUT",
+    "HANDOVER_PROBATION",
+    "POLICY_WAIT_TIMEOUT",
+    "SOCKS5_HANDSHAKE_TIMEOUT",
+];
+/// For tests in which the workload of a pod never arrives.
+pub(crate) const SHORT_WORKLOAD_WAIT: [(&str, &str); 2] = [
+    ("WORKLOAD_WAIT_TIMEOUT", "100ms"),
+    ("NEW_POD_WAIT_TIMEOUT", "100ms"),
+];
+/// For tests in which a handover must become final.
+pub(crate) const SHORT_PROBATION: (&str, &str) = ("HANDOVER_PROBATION", "200ms");
+/// For tests whose upstream DNS server answers. Without it, a query times out after 1 s.
+pub(crate) const LONG_DNS_TIMEOUT: (&str, &str) = ("RESOLV_CONF", "resolv-long.conf");
+/// How many connections a denial test makes. Every one must be denied.
+pub(crate) const ATTEMPTS: u64 = 5;
 
 pub(crate) struct Node {
     pub(crate) client: Netns,
@@ -73,14 +94,15 @@ impl Node {
     }
 
     pub(crate) async fn start_without_pods(policies: Vec<Authorization>) -> Self {
-        Self::start_with(policies, vec![]).await
+        Self::start_with(policies, vec![], &[]).await
     }
 
     pub(crate) async fn start_with(
         policies: Vec<Authorization>,
         named_policies: Vec<String>,
+        settings: &[(&str, &str)],
     ) -> Self {
-        Self::build(addresses(named_policies), policies, &[])
+        Self::build(addresses(named_policies), policies, settings)
     }
 
     /// As [`Self::start`], with variables of the test's own.
@@ -175,11 +197,49 @@ impl Node {
     }
 
     pub(crate) async fn eventually(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + HANG_TIMEOUT;
         while !holds(self) {
             assert!(Instant::now() < end, "never: {what}\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+
+    /// Waits until the proxy has the policy of this name.
+    pub(crate) async fn until_policy(&self, name: &str) {
+        self.eventually(&format!("policy {name} in the dump"), |node| {
+            let answer = node.get(15000, "/config_dump");
+            let body = answer.split_once("\r\n\r\n").unwrap().1;
+            let dump: serde_json::Value = serde_json::from_str(body).unwrap();
+            let policies = dump["policies"].as_array().unwrap();
+            policies.iter().any(|policy| policy["name"] == name)
+        })
+        .await;
+    }
+
+    /// Requires each of [`ATTEMPTS`] connections to the service to be reset.
+    #[track_caller]
+    pub(crate) fn assert_all_refused(&self) {
+        for attempt in 0..ATTEMPTS {
+            assert!(is_refused(self.connect()), "attempt {attempt}");
+        }
+    }
+
+    /// Waits until [`Self::counted`] reaches `expected`, and requires that it is no more.
+    pub(crate) async fn until_counted(&self, name: &str, labels: &[&str], expected: u64) {
+        let what = format!("{name}{labels:?} is {expected}");
+        self.eventually(&what, |node| node.counted(name, labels) >= expected)
+            .await;
+        assert_eq!(self.counted(name, labels), expected, "{what}");
+    }
+
+    /// Runs `work` while the process is stopped, so that none of its timeouts can start in the middle of it.
+    pub(crate) fn while_stopped<T>(&self, work: impl FnOnce() -> T) -> T {
+        let process = Pid::from_raw(self.process.id().try_into().unwrap());
+        kill(process, Signal::SIGSTOP).unwrap();
+        waitpid(process, Some(WaitPidFlag::WUNTRACED)).unwrap();
+        let result = work();
+        kill(process, Signal::SIGCONT).unwrap();
+        result
     }
 
     /// What the process has logged so far.
@@ -225,7 +285,7 @@ impl Node {
     pub(crate) fn ask(&self, port: u16, method_and_path: &str, headers: &str) -> Vec<u8> {
         let ask = || -> std::io::Result<Vec<u8>> {
             let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-            socket.set_read_timeout(Some(PATIENCE))?;
+            socket.set_read_timeout(Some(HANG_TIMEOUT))?;
             write!(
                 socket,
                 "{method_and_path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n"
@@ -248,16 +308,16 @@ impl Node {
             .enter(|| Socket::new(Domain::IPV4, Type::STREAM, None))
             .unwrap()?;
         socket.bind(&SocketAddr::from((from, 0)).into())?;
-        socket.connect_timeout(&SocketAddr::from((to, 15001)).into(), PATIENCE)?;
+        socket.connect_timeout(&SocketAddr::from((to, 15001)).into(), HANG_TIMEOUT)?;
         let socket = TcpStream::from(socket);
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(HANG_TIMEOUT))?;
         Ok(socket)
     }
 
     /// Connects from the client's pod to an address as it is, past its own proxy.
     pub(crate) fn connect_plainly(&self, to: SocketAddr) -> std::io::Result<TcpStream> {
         let socket = self.client.enter(|| TcpStream::connect(to)).unwrap()?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(HANG_TIMEOUT))?;
         Ok(socket)
     }
 
@@ -306,7 +366,7 @@ impl Node {
     }
 
     pub(crate) async fn exited(&mut self) -> ExitStatus {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + HANG_TIMEOUT;
         loop {
             if let Some(status) = self.process.try_wait().unwrap() {
                 return status;
@@ -334,7 +394,7 @@ impl Other {
     }
 
     pub(crate) async fn logged(&self, text: &str) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + HANG_TIMEOUT;
         while !self.log().contains(text) {
             assert!(Instant::now() < end, "never: {text}\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -347,7 +407,7 @@ impl Other {
     }
 
     pub(crate) async fn exited(&mut self) -> ExitStatus {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + HANG_TIMEOUT;
         loop {
             if let Some(status) = self.process.try_wait().unwrap() {
                 return status;
@@ -473,7 +533,7 @@ impl Agent {
 }
 
 async fn within<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, work)
+    tokio::time::timeout(HANG_TIMEOUT, work)
         .await
         .expect("takes too long")
 }
@@ -615,8 +675,10 @@ fn run_in(node: &Netns, dir: &TempDir, settings: &[(&str, &str)]) -> Child {
 
 fn run_logging(node: &Netns, dir: &TempDir, log: &str, settings: &[(&str, &str)]) -> Child {
     let path: PathBuf = dir.path().into();
-    let resolver = format!("nameserver {SERVER}\noptions timeout:1 attempts:1\n");
-    std::fs::write(path.join("resolv.conf"), resolver).unwrap();
+    for (file, seconds) in [("resolv.conf", 1), (LONG_DNS_TIMEOUT.1, 30)] {
+        let resolver = format!("nameserver {SERVER}\noptions timeout:{seconds} attempts:1\n");
+        std::fs::write(path.join(file), resolver).unwrap();
+    }
     let log = std::fs::File::create(path.join(log)).unwrap();
     let settings: Vec<_> = settings
         .iter()
@@ -636,6 +698,7 @@ fn run_logging(node: &Netns, dir: &TempDir, log: &str, settings: &[(&str, &str)]
             .env("ENABLE_ORIG_SRC", "false")
             .env("RESOLV_CONF", "resolv.conf")
             .env("RUST_LOG", "info,ztunnel=debug")
+            .envs(LONG_TIMERS.map(|name| (name, "10m")))
             .envs(settings)
             .current_dir(&path)
             .stderr(log.try_clone().unwrap())

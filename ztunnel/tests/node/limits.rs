@@ -2,6 +2,7 @@
 //! More than a pod, or the process, can take: refused with a reason, and over when it is over.
 
 use std::io::Read as _;
+use std::time::Instant;
 
 use crate::harness::{Node, SERVER, echoes, is_refused};
 
@@ -19,6 +20,7 @@ async fn a_pod_that_has_all_it_may_refuses_and_takes_again_what_was_given_back()
     for socket in &mut open {
         echoes(socket, b"x").unwrap();
     }
+    let start = Instant::now();
     for _ in 0..10 {
         assert!(is_refused(node.connect()));
     }
@@ -43,7 +45,9 @@ async fn a_pod_that_has_all_it_may_refuses_and_takes_again_what_was_given_back()
     })
     .await;
     let told = node.log().matches("MAX_CONNECTIONS_PER_POD)").count();
-    assert!(told < 10, "told {told} times");
+    // The log is limited per second.
+    let seconds = start.elapsed().as_secs() as usize + 1;
+    assert!(told < 10 * seconds, "told {told} times in {seconds} s");
     let dump = node.get(15000, "/config_dump");
     let body: serde_json::Value =
         serde_json::from_str(dump.split_once("\r\n\r\n").unwrap().1).unwrap();

@@ -66,7 +66,8 @@ async fn plain_access_lines_have_istios_fields_in_istios_order() {
 async fn every_json_line_is_an_object_and_access_lines_have_the_same_fields() {
     let settings = [("LOG_FORMAT", "json"), ("RUST_LOG", "debug")];
     let (node, _agent) = Node::start_set(vec![deny_client("stays-out")], &settings).await;
-    assert!(is_refused(node.connect()));
+    node.until_policy("stays-out").await;
+    node.assert_all_refused();
     let line = node
         .logged(&["\"scope\":\"access\"", "complete", "\"inbound\""])
         .await;
@@ -83,7 +84,9 @@ async fn every_json_line_is_an_object_and_access_lines_have_the_same_fields() {
         "{line}"
     );
     assert!(line.contains("default/stays-out rule[0]"), "{line}");
-    for line in node.log().lines() {
+    let log = node.log();
+    // The last line may be half written.
+    for line in log.rsplit_once('\n').unwrap().0.lines() {
         let value: serde_json::Value =
             serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
         for key in ["level", "time", "scope", "message"] {
@@ -105,6 +108,7 @@ async fn whom_a_policy_keeps_out_is_told_without_an_access_log_too() {
     for filter in ["info,access=off", "off"] {
         let settings = [("RUST_LOG", filter)];
         let (node, _agent) = Node::start_set(vec![deny_client("stays-out")], &settings).await;
+        node.until_policy("stays-out").await;
         assert!(is_refused(node.connect()));
         let line = node.logged(&["connection denied"]).await;
         for part in [
@@ -124,5 +128,6 @@ async fn whom_a_policy_keeps_out_is_told_without_an_access_log_too() {
             1,
             "{filter}: {log}"
         );
+        node.assert_all_refused();
     }
 }

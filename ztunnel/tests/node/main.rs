@@ -12,6 +12,8 @@
 )]
 
 mod control_plane;
+mod crowd;
+mod endpoints;
 mod harness;
 
 mod admin;

@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A pod that leaves the mesh while its connections are open.
 
-use crate::harness::{Node, echoes, is_reset, plain_server};
+use std::time::{Duration, Instant};
+
+use crate::harness::{HANG_TIMEOUT, Node, echoes, is_reset, plain_server};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pod_that_is_let_go_keeps_what_is_open_and_serves_late_peers_until_it_is_deleted() {
@@ -20,15 +22,11 @@ async fn a_pod_that_is_let_go_keeps_what_is_open_and_serves_late_peers_until_it_
     .await;
 
     node.plane.push_address(plain_server()).await;
-    let mut plain = false;
-    for _ in 0..200 {
-        plain = agent.release("server").await == Ok((2, true));
-        if plain {
-            break;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    let deadline = Instant::now() + HANG_TIMEOUT;
+    while agent.release("server").await != Ok((2, true)) {
+        assert!(Instant::now() < deadline, "{}", node.log());
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(plain, "{}", node.log());
     echoes(&mut before, b"after").unwrap();
     drop(late);
     node.eventually("one is left", |node| {

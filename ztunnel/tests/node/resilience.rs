@@ -1,60 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Endpoints that don't connect: nobody notices while there is another, and what is refused stays refused.
 
-use std::time::{Duration, Instant};
-
-use crate::harness::{Agent, Node, echoes, is_refused};
-
-/// The client, the server that works, and endpoints of the same service as given, one a line.
-fn mesh(others: &[&str], policies: &str) -> String {
-    let service = "services: {\"default/echo.default.svc.cluster.local\": {15001: 8080}}";
-    let others = others.join("\n");
-    format!(
-        r#"
-workloads:
-- {{uid: c, name: client, namespace: default, serviceAccount: client, workloadIps: ["10.77.0.1"], protocol: HBONE,
-   node: n1, services: {{}}}}
-- {{uid: s, name: server, namespace: default, serviceAccount: server, workloadIps: ["10.77.0.2"], protocol: HBONE,
-   node: n1, {service}}}
-{others}
-policies: {policies}
-services:
-- {{name: echo, namespace: default, hostname: echo.default.svc.cluster.local, vips: ["/10.99.0.9"], ports: {{15001: 8080}}}}
-"#
-    )
-}
-
-/// An endpoint without a proxy, on a port that nobody serves.
-const CLOSED: &str = "- {uid: closed, name: closed, namespace: default, workloadIps: [\"10.77.0.2\"], node: n2, \
-                      services: {\"default/echo.default.svc.cluster.local\": {15001: 9999}}}";
-/// An endpoint whose proxy answers and whose application doesn't.
-const CRASHED: &str = "- {uid: crashed, name: crashed, namespace: default, serviceAccount: server, node: n2, \
-                       workloadIps: [\"10.77.0.2\"], protocol: HBONE, \
-                       services: {\"default/echo.default.svc.cluster.local\": {15001: 9998}}}";
-/// An endpoint where nobody is.
-const GONE: &str = "- {uid: gone, name: gone, namespace: default, serviceAccount: server, node: n2, \
-                    workloadIps: [\"10.77.0.3\"], protocol: HBONE, \
-                    services: {\"default/echo.default.svc.cluster.local\": {15001: 8080}}}";
-
-async fn node(others: &[&str], policies: &str) -> (Node, Agent) {
-    serving(&mesh(others, policies)).await
-}
-
-async fn serving(mesh: &str) -> (Node, Agent) {
-    let node = Node::start_from_file(mesh).await;
-    let agent = node.accept_agent().await;
-    node.hand_over(&agent).await;
-    node.until_ready().await;
-    (node, agent)
-}
-
-/// Connections that each prove that they work, one after the other.
-fn all_work(node: &Node, count: usize) {
-    for number in 0..count {
-        let mut socket = node.connect().unwrap();
-        echoes(&mut socket, b"hello").unwrap_or_else(|error| panic!("{number}: {error}"));
-    }
-}
+use crate::endpoints::{CLOSED, CRASHED, GONE, all_work, mesh, node, serving};
+use crate::harness::is_refused;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn endpoints_that_refuse_cost_no_connection() {
@@ -102,10 +50,10 @@ async fn endpoints_that_refuse_cost_no_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_endpoint_that_never_answers_costs_seconds_and_no_connection() {
     let (node, _agent) = node(&[GONE], "[]").await;
-    let start = Instant::now();
     all_work(&node, 30);
-    // One attempt of three seconds, and as many more as its absence was forgotten.
-    assert!(start.elapsed() < Duration::from_secs(9));
+    // Without ejection it would get half of them. Each ejection lasts twice as long as the one before.
+    let retries = node.counted("culvert_connect_retries_total", &[]);
+    assert!((1..8).contains(&retries), "{retries} retries");
     let line = node
         .logged(&[
             "connection complete",
@@ -146,6 +94,7 @@ async fn what_a_policy_refuses_is_not_tried_elsewhere() {
     let policies = "[{name: nobody, namespace: default, scope: Namespace, action: Deny, dryRun: false, rules: [[[\
                     {principals: [{Exact: cluster.local/ns/default/sa/client}]}]]]}]";
     let (node, _agent) = node(&[CRASHED], policies).await;
+    node.until_policy("nobody").await;
     for _ in 0..8 {
         assert!(is_refused(node.connect()));
     }

@@ -5,7 +5,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
-use crate::harness::{Agent, Node, SERVER, deny_client, echoes, is_refused, is_reset};
+use crate::harness::{ATTEMPTS, Agent, Node, SERVER, deny_client, echoes, is_reset};
 
 const OPENED: &str = "istio_tcp_connections_opened_total";
 const PLAIN: &str = "connection_security_policy=\"none\"";
@@ -135,12 +135,13 @@ async fn a_policy_denies_the_shortcut_at_first_and_later() {
     let mut live = node.connect().unwrap();
     echoes(&mut live, b"still fine").unwrap();
     node.plane.push_policy(deny_client("no-client")).await;
+    node.until_policy("no-client").await;
     assert!(is_reset(&mut live));
     let inbound = ["direction=\"inbound\"", "transport=\"same-node\""];
     let changed = ["policy changed", "default/no-client rule[0]"];
     node.logged(&[inbound, changed].concat()).await;
 
-    assert!(is_refused(node.connect()));
+    node.assert_all_refused();
     let denied = ["error=\"denied by policy default/no-client rule[0]"];
     node.logged(&[&inbound[..], &denied].concat()).await;
     node.logged(&[
@@ -148,18 +149,22 @@ async fn a_policy_denies_the_shortcut_at_first_and_later() {
         "refused the connection with status 401",
     ])
     .await;
-    let failed = |reporter, flag| {
+    for (reporter, flag, count) in [
+        (
+            "reporter=\"destination\"",
+            "response_flags=\"DENY\"",
+            ATTEMPTS + 1,
+        ),
+        (
+            "reporter=\"source\"",
+            "response_flags=\"CONNECT\"",
+            ATTEMPTS,
+        ),
+    ] {
         let labels = [reporter, flag, PLAIN];
-        node.counted("istio_tcp_connections_failed_total", &labels)
-    };
-    assert_eq!(
-        failed("reporter=\"destination\"", "response_flags=\"DENY\""),
-        2
-    );
-    assert_eq!(
-        failed("reporter=\"source\"", "response_flags=\"CONNECT\""),
-        1
-    );
+        node.until_counted("istio_tcp_connections_failed_total", &labels, count)
+            .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,7 +185,8 @@ async fn a_revoked_certificate_ends_the_shortcut_and_lends_it_to_nobody() {
         node.logged(&said).await;
     }
     let cut = ["response_flags=\"CERT_REVOKED\"", PLAIN];
-    assert_eq!(node.counted("istio_tcp_connections_closed_total", &cut), 2);
+    node.until_counted("istio_tcp_connections_closed_total", &cut, 2)
+        .await;
     // By then it has another one, and the shortcut is open again.
     node.eventually("works with a new certificate", |node| {
         node.connect()
@@ -208,16 +214,27 @@ async fn a_pod_that_goes_takes_its_shortcuts_along() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_waits_for_shortcuts_and_cuts_what_stays() {
+async fn a_drain_waits_for_shortcuts() {
+    let (mut node, _agent) = allowed().await;
+    let mut socket = node.connect().unwrap();
+    echoes(&mut socket, b"hello").unwrap();
+    node.terminate();
+    node.logged(&["draining"]).await;
+    echoes(&mut socket, b"still open").unwrap();
+    drop(socket);
+    assert!(node.exited().await.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_cuts_the_shortcuts_that_stay() {
     let settings = [
         ("SAME_NODE_SHORTCUT", "true"),
-        ("CONNECTION_TERMINATION_DEADLINE", "1s"),
+        ("CONNECTION_TERMINATION_DEADLINE", "200ms"),
     ];
     let (mut node, _agent) = start(&settings).await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"hello").unwrap();
     node.terminate();
-    echoes(&mut socket, b"still open").unwrap();
     assert!(is_reset(&mut socket));
     assert!(node.exited().await.success());
     for direction in ["direction=\"outbound\"", "direction=\"inbound\""] {

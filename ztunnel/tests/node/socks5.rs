@@ -3,17 +3,18 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
-use std::time::Duration;
 
 use capture::Netns;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::harness::{
-    APPLICATION_PORT, Node, SERVER, SERVICE, UNKNOWN, deny_client, echoes, is_reset,
+    APPLICATION_PORT, ATTEMPTS, HANG_TIMEOUT, Node, SERVER, SERVICE, SHORT_PROBATION,
+    SHORT_WORKLOAD_WAIT, UNKNOWN, deny_client, echoes, is_refused,
 };
 
 const ON: (&str, &str) = ("UNSTABLE_ENABLE_SOCKS5", "true");
 const LISTENER: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 15080);
-const PATIENCE: Duration = Duration::from_secs(30);
 const ECHO: &str = "echo.default.svc.cluster.local";
 /// The service's port, see the module's head of the suite.
 const PORT: u16 = 15001;
@@ -24,7 +25,7 @@ struct Socks(TcpStream);
 impl Socks {
     fn connect(pod: &Netns) -> std::io::Result<Self> {
         let socket = pod.enter(|| TcpStream::connect(LISTENER)).unwrap()?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(HANG_TIMEOUT))?;
         Ok(Self(socket))
     }
 
@@ -237,7 +238,10 @@ async fn each_failure_has_its_code_and_its_reason() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_denied_is_told_so() {
     let (node, _agent) = Node::start_set(vec![deny_client("no")], &[ON]).await;
-    assert_eq!(asked(&node, &v4(SERVER), APPLICATION_PORT), 2);
+    node.until_policy("no").await;
+    for _ in 0..ATTEMPTS {
+        assert_eq!(asked(&node, &v4(SERVER), APPLICATION_PORT), 2);
+    }
     node.logged(&["direction=\"outbound\"", "with status 401"])
         .await;
     node.logged(&["direction=\"inbound\"", "default/no"]).await;
@@ -340,14 +344,15 @@ async fn what_is_no_request_is_answered_and_named() {
     drop(Socks::connect(&node.client).unwrap());
     node.logged(&["SOCKS5 client ended before it said anything"])
         .await;
+    let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..500 {
         let mut client = Socks::connect(&node.client).unwrap();
         let mut bytes = [&hello[..], &request(1, &host(ECHO), PORT)].concat();
         for _ in 0..3 {
-            let at = rand::random_range(0..bytes.len());
-            bytes[at] = rand::random();
+            let at = rng.random_range(0..bytes.len());
+            bytes[at] = rng.random();
         }
-        let end = rand::random_range(0..=bytes.len());
+        let end = rng.random_range(0..=bytes.len());
         // It may be turned away in the midst of it.
         let _ = client.0.write_all(&bytes[..end]);
     }
@@ -356,24 +361,40 @@ async fn what_is_no_request_is_answered_and_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_says_nothing_is_not_waited_for_and_takes_the_place_of_a_connection() {
+async fn who_has_not_finished_its_request_takes_the_place_of_a_connection() {
     let (node, _agent) = node(&[("MAX_CONNECTIONS_PER_POD", "2")]).await;
-    let mut silent = Socks::connect(&node.client).unwrap();
-    let mut halting = Socks::greeted(&node.client);
-    halting.say(&[5, 1]);
-    node.eventually("there is no more room", |node| {
-        Socks::connect(&node.client)
-            .map(|mut client| is_reset(&mut client.0))
-            .unwrap_or_else(|error| error.kind() == ErrorKind::ConnectionReset)
-    })
-    .await;
+    let _silent = Socks::connect(&node.client).unwrap();
+    // Connections are accepted in order, so both have their places once this one is greeted.
+    let _halting = Socks::greeted(&node.client);
+    for _ in 0..ATTEMPTS {
+        assert!(is_refused(
+            Socks::connect(&node.client).map(|client| client.0)
+        ));
+    }
     node.logged(&["connection failed", "MAX_CONNECTIONS_PER_POD"])
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_says_nothing_is_not_waited_for_and_gives_its_place_back() {
+    let settings = [
+        ("MAX_CONNECTIONS_PER_POD", "2"),
+        ("SOCKS5_HANDSHAKE_TIMEOUT", "200ms"),
+    ];
+    let (node, _agent) = node(&settings).await;
+    let mut silent = Socks::connect(&node.client).unwrap();
+    let mut halting = node.while_stopped(|| {
+        let mut halting = Socks::connect(&node.client).unwrap();
+        // A greeting, and the start of a request.
+        halting.say(&[5, 2, 2, 0, 5, 1]);
+        halting
+    });
     assert_eq!(silent.hear::<2>(), [5, 0xff]);
+    assert_eq!(halting.hear::<2>(), [5, 0]);
     assert_eq!(halting.reply(), 1);
     node.logged(&[
         "connection failed",
-        "the request was not complete within 10s",
+        "the request was not complete within 200ms",
     ])
     .await;
     silent.ends();
@@ -389,12 +410,12 @@ async fn who_says_nothing_is_not_waited_for_and_takes_the_place_of_a_connection(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_pod_itself_is_served_and_only_under_its_own_name() {
-    let (node, agent) = node(&[]).await;
+    let (node, agent) = node(&SHORT_WORKLOAD_WAIT).await;
     // Not from outside.
     let outside = node.server.enter(|| {
         TcpStream::connect_timeout(
             &(IpAddr::from(crate::harness::CLIENT), 15080).into(),
-            PATIENCE,
+            HANG_TIMEOUT,
         )
     });
     assert_eq!(
@@ -444,7 +465,7 @@ async fn it_is_off_unless_asked_for() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_that_takes_over_takes_the_listener_and_a_drain_gives_it_up() {
-    let (mut node, _agent) = node(&[]).await;
+    let (mut node, _agent) = node(&[SHORT_PROBATION]).await;
     let mut before = Socks::greeted(&node.client);
     assert_eq!(before.ask(&host(ECHO), PORT), 0);
     let mut successor = node.start_successor("log2", &[ON]);

@@ -7,7 +7,8 @@ use std::net::{Shutdown, SocketAddr};
 use proto::zds::{SnapshotSent, workload_request};
 
 use crate::harness::{
-    CLIENT, Node, SERVER, SERVICE, UNKNOWN, echoes, is_refused, is_reset, server_of,
+    ATTEMPTS, CLIENT, Node, SERVER, SERVICE, SHORT_WORKLOAD_WAIT, UNKNOWN, echoes, is_refused,
+    is_reset, server_of,
 };
 
 const CLIENT_ID: &str = "spiffe://cluster.local/ns/default/sa/client";
@@ -56,10 +57,8 @@ async fn two_pods_talk_through_a_tunnel_under_their_own_identities() {
             node.counted("istio_tcp_connections_opened_total", &mutual),
             1
         );
-        assert_eq!(
-            node.counted("istio_tcp_connections_closed_total", &mutual),
-            1
-        );
+        node.until_counted("istio_tcp_connections_closed_total", &mutual, 1)
+            .await;
         assert_eq!(node.counted("istio_tcp_received_bytes_total", &mutual), 5);
         assert_eq!(node.counted("istio_tcp_sent_bytes_total", &mutual), 5);
         assert_eq!(
@@ -167,19 +166,18 @@ async fn many_connections_and_much_data_arrive_unharmed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_that_is_not_the_pods_own_cannot_speak_for_it() {
-    let (node, _agent) = Node::start(vec![]).await;
-    assert!(is_refused(node.connect_from(UNKNOWN, SERVICE)));
+    let (node, _agent) = Node::start_with_settings(&SHORT_WORKLOAD_WAIT).await;
+    for _ in 0..ATTEMPTS {
+        assert!(is_refused(node.connect_from(UNKNOWN, SERVICE)));
+    }
     node.logged(&[
         "connection failed",
         "10.99.0.8 does not belong to workload default/client",
     ])
     .await;
-    assert!(
-        node.counted(
-            "istio_tcp_connections_failed_total",
-            &["response_flags=\"WRONG_POD\""]
-        ) == 1
-    );
+    let labels = ["response_flags=\"WRONG_POD\""];
+    node.until_counted("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
+        .await;
     assert!(
         node.get(15000, "/config_dump")
             .contains("10.99.0.8 does not belong to workload default/client")
@@ -188,7 +186,7 @@ async fn an_address_that_is_not_the_pods_own_cannot_speak_for_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn namespaces_handed_over_under_each_others_names_speak_for_nobody() {
-    let node = Node::start_without_pods(vec![]).await;
+    let node = Node::start_with(vec![], vec![], &SHORT_WORKLOAD_WAIT).await;
     let agent = node.accept_agent().await;
     assert_eq!(agent.add("client", &node.server).await, "");
     assert_eq!(agent.add("server", &node.client).await, "");
@@ -196,13 +194,11 @@ async fn namespaces_handed_over_under_each_others_names_speak_for_nobody() {
     assert_eq!(agent.ask(sent).await, "");
     node.until_ready().await;
     let why = "the network namespace handed over as pod default/server has none of the addresses of that workload (10.77.0.2)";
-    assert!(is_refused(node.connect()));
+    node.assert_all_refused();
     node.logged(&["connection failed", why]).await;
     let labels = ["reporter=\"source\"", "response_flags=\"WRONG_POD\""];
-    assert_eq!(
-        node.counted("istio_tcp_connections_failed_total", &labels),
-        1
-    );
+    node.until_counted("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
+        .await;
     let dump = node.get(15000, "/config_dump");
     let dump: serde_json::Value =
         serde_json::from_str(dump.split_once("\r\n\r\n").unwrap().1).unwrap();
@@ -227,7 +223,7 @@ async fn namespaces_handed_over_under_each_others_names_speak_for_nobody() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pod_waits_for_the_control_plane_to_speak_of_it_and_not_of_its_predecessor() {
-    let (node, _agent) = Node::start(vec![]).await;
+    let (node, _agent) = Node::start_with_settings(&SHORT_WORKLOAD_WAIT).await;
     node.plane.push_address(server_of("uid-before")).await;
     let why = "the node agent handed over pod default/server with UID uid-server, but the mesh speaks of the one with UID uid-before";
     node.eventually("the mesh speaks of another pod", |node| {
@@ -237,18 +233,16 @@ async fn a_pod_waits_for_the_control_plane_to_speak_of_it_and_not_of_its_predece
         dump["workloadState"]["uid-server"]["unbound"] == why
     })
     .await;
-    assert!(is_refused(node.connect()));
+    node.assert_all_refused();
     node.logged(&["direction=\"inbound\"", why]).await;
     let labels = ["reporter=\"destination\"", "response_flags=\"OTHER_POD\""];
-    assert_eq!(
-        node.counted("istio_tcp_connections_failed_total", &labels),
-        1
-    );
+    node.until_counted("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
+        .await;
 
     node.plane.push_address(server_of("uid-server")).await;
     node.eventually("the mesh speaks of this one", |node| {
-        let mut socket = node.connect().unwrap();
-        echoes(&mut socket, b"put right").is_ok()
+        node.connect()
+            .is_ok_and(|mut socket| echoes(&mut socket, b"put right").is_ok())
     })
     .await;
 }

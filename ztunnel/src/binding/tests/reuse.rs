@@ -132,6 +132,7 @@ enum Message {
 }
 
 struct World {
+    rng: rand::rngs::StdRng,
     uids: Uids,
     live: BTreeMap<usize, Truth>,
     /// Everything that ever had a namespace; none is given out twice.
@@ -153,6 +154,7 @@ impl World {
         pods.connected();
         pods.snapshot_sent().unwrap();
         Self {
+            rng: rand::SeedableRng::seed_from_u64(1),
             uids,
             live: BTreeMap::new(),
             namespaces: Vec::new(),
@@ -316,7 +318,7 @@ impl World {
                 now: Instant::now(),
             },
         };
-        let route = route::route(&self.store, connection, &mut rand::rng());
+        let route = route::route(&self.store, connection, &mut self.rng);
         let Route::Hbone { expected, .. } = route else {
             return;
         };

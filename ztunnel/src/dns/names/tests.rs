@@ -7,6 +7,10 @@ use mesh::{NamespacedHostname, NetworkAddress, Ports, Workload};
 use super::super::message::RecordType;
 use super::*;
 
+fn rng() -> rand::rngs::StdRng {
+    rand::SeedableRng::seed_from_u64(1)
+}
+
 fn domains() -> Domains {
     Domains {
         cluster: "cluster.local".into(),
@@ -63,7 +67,7 @@ fn endpoint(name: &str, of: &Service, addresses: &[&str]) -> Workload {
 /// alias shows how many labels of the name are its target's.
 fn asked(store: &Store, client: Client<'_>, host: &str, record_type: RecordType) -> String {
     let query = Query::for_host(host, record_type).unwrap();
-    match decide(store, &domains(), client, &query, &mut rand::rng()) {
+    match decide(store, &domains(), client, &query, &mut rng()) {
         Decision::Forward(Name::Foreign) => "forward".to_owned(),
         Decision::Forward(Name::OfTheMesh) => "forward known".to_owned(),
         Decision::Answer(Answer {
@@ -189,7 +193,7 @@ fn of_several_services_the_clients_own_is_meant_then_a_canonical_then_a_preferre
             ..CLIENT
         };
         let store = store(services.to_vec());
-        let found = pick(&store, domains, client, host, Family::V4, &mut rand::rng());
+        let found = pick(&store, domains, client, host, Family::V4, &mut rng());
         found.flatten().map(|address| address.to_string()).unwrap()
     };
     assert_eq!(meant(&services, &domains(), "shop"), "240.0.0.1");
@@ -324,7 +328,7 @@ fn other_classes_are_left_to_upstream() {
         .to_vec();
     *message.last_mut().unwrap() = 3;
     let query = Query::parse(&message).unwrap();
-    let decided = decide(&store, &domains(), CLIENT, &query, &mut rand::rng());
+    let decided = decide(&store, &domains(), CLIENT, &query, &mut rng());
     assert_eq!(decided, Decision::Forward(Name::Foreign));
 }
 
@@ -334,9 +338,10 @@ fn the_order_of_addresses_is_drawn_anew_each_time() {
     let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
     let store = store(vec![service("shop", "api.example.com", &addresses)]);
     let query = Query::for_host("api.example.com", RecordType::A).unwrap();
+    let mut draws = rng();
     let firsts: BTreeSet<IpAddr> = (0..200)
         .map(
-            |_| match decide(&store, &domains(), CLIENT, &query, &mut rand::rng()) {
+            |_| match decide(&store, &domains(), CLIENT, &query, &mut draws) {
                 Decision::Answer(answer) => answer.addresses[0],
                 Decision::Forward(_) => panic!("is the mesh's"),
             },

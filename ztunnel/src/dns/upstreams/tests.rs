@@ -8,7 +8,8 @@ use tokio::net::TcpListener;
 use super::super::message::RecordType;
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Half of [`LONGEST_QUERY`], which leaves time for a second server. Tests move the clock past it.
+const PATIENCE: Duration = Duration::from_secs(5);
 
 /// What a server does with a query.
 #[derive(Clone)]
@@ -99,6 +100,23 @@ async fn ask(upstreams: &Upstreams, transport: Transport) -> Result<Vec<u8>, Ups
     upstreams.ask(way, &query(), transport).await
 }
 
+/// As [`ask`] over UDP, where the clock jumps past the timeout once `silent` has the query.
+async fn ask_past(silent: &Server, upstreams: &Upstreams) -> Result<Vec<u8>, UpstreamError> {
+    let time_out = async {
+        while silent.asked() == 0 {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::pause();
+        tokio::time::advance(PATIENCE).await;
+        tokio::time::resume();
+        std::future::pending().await
+    };
+    tokio::select! {
+        response = ask(upstreams, Transport::Udp) => response,
+        never = time_out => never,
+    }
+}
+
 /// What stands behind the question of a response.
 fn tail(response: Vec<u8>) -> Vec<u8> {
     response[query().bytes().len()..].to_vec()
@@ -138,19 +156,11 @@ async fn a_silent_server_costs_its_time_once() {
     let sound = server(Does::Answer(0, b"here".to_vec())).await;
     let upstreams = upstreams(&[silent.address, sound.address], 2);
     let started = Instant::now();
-    assert_eq!(
-        tail(ask(&upstreams, Transport::Udp).await.unwrap()),
-        b"here"
-    );
+    assert_eq!(tail(ask_past(&silent, &upstreams).await.unwrap()), b"here");
     assert!(started.elapsed() >= PATIENCE);
-    let again = Instant::now();
     assert_eq!(
         tail(ask(&upstreams, Transport::Udp).await.unwrap()),
         b"here"
-    );
-    assert!(
-        again.elapsed() < PATIENCE,
-        "the silent one was asked first again"
     );
     assert_eq!((silent.asked(), sound.asked()), (1, 2));
 }
@@ -158,13 +168,12 @@ async fn a_silent_server_costs_its_time_once() {
 #[tokio::test]
 async fn a_server_that_is_not_there_costs_no_time() {
     let sound = server(Does::Answer(0, b"here".to_vec())).await;
-    let upstreams = upstreams(&[nobody().await, sound.address], 1);
-    let started = Instant::now();
+    // Waiting for the first two would leave no time for the third.
+    let upstreams = upstreams(&[nobody().await, nobody().await, sound.address], 1);
     assert_eq!(
         tail(ask(&upstreams, Transport::Udp).await.unwrap()),
         b"here"
     );
-    assert!(started.elapsed() < PATIENCE);
 }
 
 #[tokio::test]
@@ -207,12 +216,12 @@ async fn rotation_asks_each_server_in_turn() {
 async fn a_failure_names_every_server_and_what_it_did() {
     let silent = server(Does::Nothing).await;
     let nobody = nobody().await;
-    let error = ask(&upstreams(&[silent.address, nobody], 1), Transport::Udp)
+    let error = ask_past(&silent, &upstreams(&[silent.address, nobody], 1))
         .await
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains(&format!("{}: no answer within 1s", silent.address)),
+        error.contains(&format!("{}: no answer within 5s", silent.address)),
         "{error}"
     );
     assert!(
