@@ -79,3 +79,6 @@ pub mod waypoint;
 pub mod xds_handlers;
 
 pub mod admin;
+
+#[cfg(test)]
+mod test_regex;

@@ -572,7 +572,7 @@ fn naive_values(condition: &wire::Condition, asked: &Asked) -> bool {
             Attribute::Host => pattern.to_lowercase(),
             _ => pattern,
         };
-        regex::Regex::new(&pattern).unwrap().is_match(&text)
+        crate::test_regex::is_match(pattern, &text)
     })
 }
 

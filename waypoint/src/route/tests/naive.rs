@@ -11,9 +11,7 @@ use super::*;
 /// Whether a path is matched, and where that stands: greater goes first.
 fn path_rank(wire: &HttpMatch, path: &str) -> Option<(u8, usize, usize)> {
     let whole = |expression: &str, value: &str| {
-        regex::Regex::new(&format!("^(?:{expression})$"))
-            .unwrap()
-            .is_match(value)
+        crate::test_regex::is_match(format!("^(?:{expression})$"), value)
     };
     if let Some(grpc) = &wire.grpc {
         let parts: Vec<_> = path.split('/').collect();
