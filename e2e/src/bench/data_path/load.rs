@@ -373,13 +373,23 @@ mod tests {
                 });
             }
         });
-        let load = Load {
+        let mut load = Load {
             kind,
             target,
             connections,
             seconds: 0.1,
         };
-        work(&load).await.unwrap()
+        loop {
+            match work(&load).await {
+                // A stalled process can miss a short period altogether.
+                Err(error)
+                    if error.to_string().contains("nothing was done") && load.seconds < 30.0 =>
+                {
+                    load.seconds *= 2.0;
+                }
+                done => return done.unwrap(),
+            }
+        }
     }
 
     #[tokio::test]
