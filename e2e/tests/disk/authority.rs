@@ -8,13 +8,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::authority::Ca;
-use e2e::handle::{Lab, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, eventually};
 use e2e::load::Volume;
 use serde_json::Value;
 
-use crate::{Filled, begin, bounded, no_leftovers, pod, spoken_to_by_tunnel, turn, unharmed};
-
-const PATIENCE: Duration = Duration::from_secs(30);
+use super::ground::{Filled, begin, no_leftovers, pod, spoken_to_by_tunnel, turn, unharmed};
 
 /// What the authority says of itself.
 fn report(lab: &Lab) -> Result<Value> {
@@ -24,7 +22,7 @@ fn report(lab: &Lab) -> Result<Value> {
 }
 
 fn until(lab: &Lab, what: &str, wanted: impl Fn(&Value) -> bool) {
-    eventually(what, PATIENCE, || {
+    eventually(what, HANG_TIMEOUT, || {
         let report = report(lab)?;
         ensure!(wanted(&report), "{report:#}");
         Ok(())
@@ -47,8 +45,8 @@ fn names(folder: &Path) -> Vec<String> {
         .collect()
 }
 
-#[test]
-fn an_authority_whose_disk_is_full_signs_by_what_it_knows_and_takes_only_what_is_whole() {
+/// Returns the times from its death until it signed, and from free space until the roots were published.
+pub(crate) fn fill_the_disk_while_it_runs() -> [Duration; 2] {
     let (_turn, lab) = turn();
     let trial = begin(lab, Volume::default());
     let disk = lab.state().istiod();
@@ -88,7 +86,7 @@ fn an_authority_whose_disk_is_full_signs_by_what_it_knows_and_takes_only_what_is
             line.contains("root-cert.pem") && line.contains("No space left on device")
         })
     };
-    eventually("it says so", PATIENCE, || {
+    eventually("it says so", HANG_TIMEOUT, || {
         ensure!(told(&trial.log("istiod-lite")?), "not yet");
         Ok(())
     })
@@ -99,18 +97,14 @@ fn an_authority_whose_disk_is_full_signs_by_what_it_knows_and_takes_only_what_is
     let killed = Instant::now();
     lab.kill("istiod-lite").unwrap();
     until(lab, "it signs again", |report| report["signs"] == true);
-    bounded(
-        "from its death until it signed",
-        killed,
-        Duration::from_secs(20),
-    );
+    let restarted = killed.elapsed();
     a_new_account_is_served(lab, "third");
     assert_eq!(fs::read_to_string(&published).unwrap(), before);
 
     let room = Instant::now();
     drop(filled);
     let until_published = |wanted: &str| {
-        eventually("the roots are published", PATIENCE, || {
+        eventually("the roots are published", HANG_TIMEOUT, || {
             let text = fs::read_to_string(&published)?;
             ensure!(text.contains(wanted), "{text}");
             Ok(text)
@@ -118,11 +112,7 @@ fn an_authority_whose_disk_is_full_signs_by_what_it_knows_and_takes_only_what_is
         .unwrap()
     };
     until_published(other.trim());
-    bounded(
-        "from room until others learnt of the root",
-        room,
-        Duration::from_secs(10),
-    );
+    let caught_up = room.elapsed();
     no_leftovers(&disk);
     assert!(
         !names(&disk).iter().any(|name| name.ends_with(".new")),
@@ -136,28 +126,31 @@ fn an_authority_whose_disk_is_full_signs_by_what_it_knows_and_takes_only_what_is
             .is_some_and(|roots| roots.len() == 1)
             && report["waits"] == serde_json::json!([])
     });
-    eventually("and published", PATIENCE, || {
+    eventually("and published", HANG_TIMEOUT, || {
         ensure!(fs::read_to_string(&published)? == before);
         Ok(())
     })
     .unwrap();
     unharmed(trial);
+    [restarted, caught_up]
 }
 
-#[test]
-fn an_authority_that_cannot_be_kept_is_not_made_and_nothing_of_it_stays() {
+/// Returns the time from its start with free space until it signed.
+pub(crate) fn fill_the_disk_before_its_first_start() -> Duration {
     let (_turn, lab) = turn();
     let trial = begin(lab, Volume::default());
     let disk = lab.state().istiod();
     let (files, aside) = (disk.join("ca"), disk.join("aside"));
     lab.hold_down("istiod-lite").unwrap();
+    // The process before may have logged a full disk too, from an earlier test.
+    let earlier = trial.log("istiod-lite").unwrap().len();
     // As at the very first start.
     fs::rename(&files, &aside).unwrap();
     let filled = Filled::new(&disk);
     lab.let_start("istiod-lite").unwrap();
-    let told = eventually("it says why it does not start", PATIENCE, || {
+    let told = eventually("it says why it does not start", HANG_TIMEOUT, || {
         let log = trial.log("istiod-lite")?;
-        let line = log
+        let line = log[earlier..]
             .lines()
             .rev()
             .find(|line| line.contains("No space left on device"));
@@ -171,7 +164,7 @@ fn an_authority_that_cannot_be_kept_is_not_made_and_nothing_of_it_stays() {
     );
     // It may just have ended by itself.
     let _held_all_the_same = lab.hold_down("istiod-lite");
-    eventually("nothing of it stays", PATIENCE, || {
+    eventually("nothing of it stays", HANG_TIMEOUT, || {
         let names = names(&disk);
         let stays = |name: &String| name == "ca" || name.starts_with(".ca.");
         ensure!(!names.iter().any(stays), "{names:?}");
@@ -183,11 +176,8 @@ fn an_authority_that_cannot_be_kept_is_not_made_and_nothing_of_it_stays() {
     let room = Instant::now();
     lab.let_start("istiod-lite").unwrap();
     until(lab, "it signs", |report| report["signs"] == true);
-    bounded(
-        "from its start until it signed",
-        room,
-        Duration::from_secs(20),
-    );
+    let started = room.elapsed();
     a_new_account_is_served(lab, "fourth");
     unharmed(trial);
+    started
 }

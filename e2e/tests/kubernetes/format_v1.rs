@@ -16,7 +16,7 @@ const FIXTURES: &str = concat!(
 
 #[tokio::test]
 async fn the_definitions_accept_stored_custom_resources_and_prune_nothing() -> Result<()> {
-    let cluster = Cluster::start().await?;
+    let cluster = Cluster::pooled().await?;
     for object in deploy::objects()? {
         if object["kind"] == "CustomResourceDefinition" {
             cluster.define_as(&object).await?;

@@ -12,7 +12,7 @@ pub(crate) fn build() -> Result<PathBuf> {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
     // Test runs may overlap, and a library that is in use must not be written to.
     let library = folder.join("libclock.so");
-    let fresh = folder.join(format!("libclock.so.{}", std::process::id()));
+    let fresh = folder.join(format!("libclock.so.{:016x}", rand::random::<u64>()));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lifetimes/clock.c");
     let output = Command::new("cc")
         .args(["-shared", "-fPIC", "-O2", "-o"])

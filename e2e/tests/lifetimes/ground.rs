@@ -3,34 +3,37 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::access_log::Entry;
 use e2e::authority::Ca;
 use e2e::environment::Environment;
-use e2e::handle::{Lab, Start, eventually};
-use e2e::load::{Line, Volume};
+use e2e::handle::{HANG_TIMEOUT, Lab, Start, eventually, proxy_of};
+use e2e::load::{Line, Tally, Volume};
 use e2e::topology::{Layout, Node};
 use e2e::trial::{Course, Trial, Verdict};
 use serde_json::Value;
 
-use crate::clock;
+use super::clock;
 
-/// The mesh's own manifests, in which proxies ask for short-lived certificates and have a clock of their own.
+/// The mesh's own manifests, in which every proxy has a clock of its own.
 const MESH: &str = include_str!("../../manifests/mesh.yaml");
-pub(crate) const LIFETIME: Duration = Duration::from_secs(12);
-/// How long anything may take that ends by itself.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// A visit that takes longer has met the fault.
-pub(crate) const SLOW: Duration = Duration::from_secs(1);
+/// Of certificates, in seconds. None runs out, or is due for renewal, unless a test moves the clocks.
+pub(crate) const LIFETIME: i64 = 600;
+/// The programs that have a clock of their own, by the name of their folder.
+const CLOCKS: [&str; 3] = ["istiod", "node-a", "node-b"];
+
+/// All traffic of a trial, and the moment from which new connections should work again.
+pub(crate) type Recovery = (Tally, u64);
 
 static LAB: OnceLock<Result<(Lab, Mutex<Ca>), String>> = OnceLock::new();
 static TURN: Mutex<()> = Mutex::new(());
+static AHEAD: AtomicI64 = AtomicI64::new(0);
 
-/// The lab, for one test at a time: every clock right, the authority at work, every proxy ready.
+/// The lab, for one test at a time: all clocks equal, the authority at work, every proxy ready.
 pub(crate) struct Turn {
     pub(crate) lab: &'static Lab,
     /// What signs when the test begins, and has to be kept up to date.
@@ -49,10 +52,9 @@ pub(crate) fn turn() -> Turn {
         ca: ca.lock().unwrap_or_else(PoisonError::into_inner),
         _turn: turn,
     };
-    for node in Node::ALL {
-        turn.set_clock(node.name(), 0);
+    for whose in CLOCKS {
+        turn.set_clock(whose, 0);
     }
-    turn.set_clock("istiod", 0);
     let held = turn.lab.state().held_down("istiod-lite");
     if held.exists() {
         std::fs::remove_file(held).unwrap();
@@ -66,9 +68,27 @@ pub(crate) fn turn() -> Turn {
         Ok(())
     });
     for node in Node::ALL {
-        eventually(&format!("{node} is ready"), PATIENCE, || turn.ready(node)).unwrap();
+        eventually(&format!("{node} is ready"), HANG_TIMEOUT, || {
+            turn.ready(node)
+        })
+        .unwrap();
     }
     turn
+}
+
+/// The mesh's manifests with more entries in the proxies' `env`.
+pub(crate) fn mesh_with(variables: &str) -> String {
+    let usual = "    - {name: LOG_FORMAT, value: json}";
+    assert!(MESH.contains(usual), "the proxies' manifests have changed");
+    MESH.replace(usual, &format!("{variables}{usual}"))
+}
+
+/// The entries of a container's `env` that make it follow its node's clock.
+pub(crate) fn clock_variables(library: &Path) -> String {
+    format!(
+        "    - {{name: LD_PRELOAD, value: {}}}\n    - {{name: CLOCK_OFFSET, value: $(LAB_NODE_DIR)/clock}}\n",
+        library.display()
+    )
 }
 
 fn start() -> Result<(Lab, Mutex<Ca>)> {
@@ -77,19 +97,10 @@ fn start() -> Result<(Lab, Mutex<Ca>)> {
     let library = clock::build()?;
     let manifests = tempfile::tempdir()?;
     let more = format!(
-        "    - {{name: SECRET_TTL, value: {}s}}
-    - {{name: LD_PRELOAD, value: {}}}
-    - {{name: CLOCK_OFFSET, value: $(LAB_NODE_DIR)/clock}}
-    - {{name: LOG_FORMAT, value: json}}",
-        LIFETIME.as_secs(),
-        library.display(),
+        "    - {{name: SECRET_TTL, value: {LIFETIME}s}}\n{}",
+        clock_variables(&library)
     );
-    let usual = "    - {name: LOG_FORMAT, value: json}";
-    ensure!(MESH.contains(usual), "the proxies' manifests have changed");
-    std::fs::write(
-        manifests.path().join("mesh.yaml"),
-        MESH.replace(usual, &more),
-    )?;
+    std::fs::write(manifests.path().join("mesh.yaml"), mesh_with(&more))?;
     let start = Start {
         name: format!("lifetimes-{}", std::process::id()),
         bin_dir: e2e::binaries::build(&environment, &executable)?,
@@ -107,7 +118,7 @@ fn start() -> Result<(Lab, Mutex<Ca>)> {
     std::fs::write(
         state.control_plane_environment(),
         format!(
-            "LD_PRELOAD={}\nCLOCK_OFFSET={}\n",
+            "LD_PRELOAD={}\nCLOCK_OFFSET={}\nCA_ROOT_SETTLE_TIME=1s\n",
             library.display(),
             clock_file.display()
         ),
@@ -120,9 +131,29 @@ fn start() -> Result<(Lab, Mutex<Ca>)> {
 }
 
 impl Turn {
-    /// Sets the clock of `node-a`'s or `node-b`'s proxy, or of `istiod`, against the real one.
+    /// By how many seconds the lab's time is ahead of the real one. It only grows, so that no test meets certificates
+    /// from the future.
+    pub(crate) fn time_ahead(&self) -> i64 {
+        AHEAD.load(Ordering::Relaxed)
+    }
+
+    /// Sets one of [`CLOCKS`] against the lab's time.
     pub(crate) fn set_clock(&self, whose: &str, seconds: i64) {
-        clock::set(&self.lab.state().root().join(whose).join("clock"), seconds).unwrap();
+        let file = self.lab.state().root().join(whose).join("clock");
+        clock::set(&file, self.time_ahead() + seconds).unwrap();
+    }
+
+    /// Lets time pass for all programs. A proxy notices a step of a second or more, and asks for new certificates.
+    pub(crate) fn advance(&self, seconds: i64) {
+        self.advance_only(&CLOCKS, seconds);
+    }
+
+    /// The same for some of them; the others keep their clocks.
+    pub(crate) fn advance_only(&self, clocks: &[&str], seconds: i64) {
+        AHEAD.fetch_add(seconds, Ordering::Relaxed);
+        for whose in clocks {
+            self.set_clock(whose, 0);
+        }
     }
 
     /// What a proxy says to its readiness probe, as an error unless it is ready.
@@ -147,7 +178,7 @@ impl Turn {
             volume: Volume::default(),
         };
         // What an earlier test did to certificates may take a moment to be over.
-        eventually("traffic works", PATIENCE, || {
+        eventually("traffic works", HANG_TIMEOUT, || {
             let to = course.to[0].to_string();
             let report = self.lab.traffic(course.from, &["echo", &to])?;
             ensure!(report.is_done(), "{}", report.outcome);
@@ -165,28 +196,18 @@ impl Turn {
         serde_json::from_str(&answer).with_context(|| format!("/debug/ca: {answer:?}"))
     }
 
-    /// Waits until the authority's view of itself is as wanted; tells how long that took.
-    pub(crate) fn until_ca(&self, what: &str, wanted: impl Fn(&Value) -> Result<()>) -> Duration {
-        let started = Instant::now();
-        eventually(&format!("the authority {what}"), PATIENCE, || {
+    /// Waits until the authority's view of itself is as wanted.
+    pub(crate) fn until_ca(&self, what: &str, wanted: impl Fn(&Value) -> Result<()>) {
+        eventually(&format!("the authority {what}"), HANG_TIMEOUT, || {
             let report = self.ca_report()?;
             wanted(&report).with_context(|| format!("/debug/ca: {report:#}"))
         })
         .unwrap();
-        started.elapsed()
-    }
-
-    /// All that a proxy believes.
-    pub(crate) fn dump(&self, node: Node) -> Result<Value> {
-        let arguments = ["get", "127.0.0.1:15000", "/config_dump"];
-        let report = self.lab.traffic(node.name(), &arguments)?;
-        serde_json::from_str(&report.answer.unwrap_or_default())
-            .with_context(|| format!("{node}'s dump"))
     }
 
     /// The certificates that a proxy holds, by identity: the serial number of each leaf, and those of its roots.
     pub(crate) fn certificates(&self, node: Node) -> Result<Vec<Held>> {
-        let dump = self.dump(node)?;
+        let dump = self.lab.config_dump(node)?;
         let all = dump["certificates"].as_array().into_iter().flatten();
         let serials = |of: &Value| -> BTreeSet<String> {
             let all = of.as_array().into_iter().flatten();
@@ -218,7 +239,7 @@ impl Turn {
 
     /// Waits until every certificate is another one than those.
     pub(crate) fn until_renewed(&self, before: &BTreeSet<String>) {
-        eventually("every certificate was renewed", PATIENCE, || {
+        eventually("every certificate was renewed", HANG_TIMEOUT, || {
             let kept: Vec<_> = self.leaves().intersection(before).cloned().collect();
             ensure!(kept.is_empty(), "still there: {kept:?}");
             Ok(())
@@ -226,20 +247,65 @@ impl Turn {
         .unwrap();
     }
 
-    /// Has the proxies fetch everything anew, as they do whenever the file of roots is replaced.
+    /// Has the proxies fetch everything again, and waits until they have.
     pub(crate) fn renew_all(&self) {
         let before = self.leaves();
-        let path = self.lab.state().root_certificates();
-        let text = std::fs::read(&path).unwrap();
-        e2e::state::write_atomically(&path, &text).unwrap();
+        self.advance(2);
         self.until_renewed(&before);
+    }
+
+    /// Runs `cause`, then waits until both proxies have failed to renew each of their certificates, for this reason.
+    pub(crate) fn until_renewals_fail(&self, reason: &str, cause: impl FnOnce()) {
+        let log = |node| self.lab.log(proxy_of(node)).unwrap();
+        let earlier = Node::ALL.map(|node| log(node).len());
+        cause();
+        for (node, earlier) in Node::ALL.into_iter().zip(earlier) {
+            let held = self.certificates(node).unwrap();
+            eventually(&format!("{node} fails to renew"), HANG_TIMEOUT, || {
+                let log = log(node);
+                for Held { identity, .. } in &held {
+                    let words = ["no new certificate", &format!("\"{identity}\""), reason];
+                    let mut lines = log[earlier..].lines();
+                    ensure!(
+                        lines.any(|line| words.iter().all(|word| line.contains(word))),
+                        "{words:?}: {}",
+                        &log[earlier..]
+                    );
+                }
+                Ok(())
+            })
+            .unwrap();
+        }
+    }
+
+    /// Waits until every certificate of both proxies came with exactly the roots that the authority hands out now.
+    pub(crate) fn until_roots_arrived(&self) {
+        let report = self.ca_report().unwrap();
+        let roots = report["roots"].as_array().unwrap().iter();
+        let roots: BTreeSet<String> = roots
+            .map(|root| root["serial"].as_str().unwrap().to_owned())
+            .collect();
+        for node in Node::ALL {
+            eventually(&format!("{node} has the roots"), HANG_TIMEOUT, || {
+                for held in self.certificates(node)? {
+                    ensure!(
+                        held.roots == roots,
+                        "{}: {:?}, not {roots:?}",
+                        held.identity,
+                        held.roots
+                    );
+                }
+                Ok(())
+            })
+            .unwrap();
+        }
     }
 
     /// Waits until new connections fail, and until the proxy of node a gives this for the reason.
     pub(crate) fn until_refused(&self, trial: &Trial<'_>, since: u64, reason: &str) -> Entry {
         trial
             .load()
-            .wait(PATIENCE, "new connections are refused", |events| {
+            .wait(HANG_TIMEOUT, "new connections are refused", |events| {
                 let refused = events.iter().filter(|event| {
                     event.at > since
                         && event.line == Line::Visit
@@ -282,16 +348,18 @@ pub(crate) fn judge(name: &str, trial: Trial<'_>) -> Verdict {
     verdict
 }
 
+/// Waits until new connections work, counting those begun from `since` on.
+pub(crate) fn until_connections_work(trial: &Trial<'_>, since: u64) {
+    trial
+        .load()
+        .wait_for_visits(since, 20, HANG_TIMEOUT)
+        .unwrap();
+}
+
 /// Connections that were there before are ended by no certificate that runs out.
 pub(crate) fn undisturbed(verdict: &Verdict) {
     for line in [Line::Transfer, Line::Talk] {
         let failed = verdict.traffic.failed(line);
         assert!(failed.is_empty(), "{failed:?}");
     }
-}
-
-/// Says how long something took, and holds it against its bound.
-pub(crate) fn bounded(what: &str, took: Duration, bound: Duration) {
-    println!("{what}: {took:?} (bound {bound:?})");
-    assert!(took <= bound, "{what} took {took:?}, more than {bound:?}");
 }

@@ -6,9 +6,21 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use e2e::authority::Ca;
 use e2e::topology::Node;
+use e2e::waypoints::Waypoint;
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::ground::{judge, turn, undisturbed};
+use crate::clock;
+use crate::ground::{clock_variables, judge, turn, undisturbed};
+
+/// A proxy that is stopped, so that it keeps a certificate with the old root for as long as the test likes.
+const STRAGGLER: Waypoint = Waypoint {
+    namespace: "shop",
+    name: "straggler",
+    node: Node::B,
+    serves: "service",
+    number: 60,
+};
 
 /// The line of one root in the authority's view.
 fn root<'r>(report: &'r Value, name: &str) -> &'r Value {
@@ -32,7 +44,7 @@ fn signed_under(report: &Value, name: &str) -> Option<u64> {
 }
 
 #[test]
-fn a_root_is_exchanged_in_three_observed_steps_while_certificates_live_for_seconds() {
+fn a_root_is_exchanged_in_three_observed_steps_under_traffic() {
     let mut turn = turn();
     let trial = turn.begin();
     let mut leaves = BTreeSet::new();
@@ -43,54 +55,58 @@ fn a_root_is_exchanged_in_three_observed_steps_while_certificates_live_for_secon
     let both = [turn.ca.root.clone(), next.root.clone()];
     let both = both.each_ref().map(String::as_str);
 
+    let variables = format!("    env:\n{}", clock_variables(&clock::build().unwrap()));
+    turn.lab
+        .apply(&STRAGGLER.manifest().replace("    env:\n", &variables))
+        .unwrap();
+    turn.lab.wait_ready(&STRAGGLER.pod()).unwrap();
+    // The authority learns who holds a certificate by signing it, and may have been restarted since.
+    turn.renew_all();
+    let straggler = turn.lab.process(&STRAGGLER.pod()).unwrap();
+    straggler.signal(Signal::SIGSTOP).unwrap();
+    leaves.extend(turn.leaves());
+
     // (a) Both are trusted, the old one signs.
     turn.put_ca(&turn.ca, &both);
-    let took = turn.until_ca("hands out both roots", |report| {
+    turn.until_ca("hands out both roots", |report| {
         ensure!(signed_under(report, "next root") == Some(0));
         Ok(())
     });
-    println!("(a) handed out after {took:?}");
-    leaves.extend(turn.leaves());
     // (b) is asked for too early, and taken when everybody has got both.
     turn.put_ca(&next, &both);
+    turn.until_roots_arrived();
+    leaves.extend(turn.leaves());
     turn.until_ca("holds the next step back", |report| {
         let waits = report["waits"][0].as_str().unwrap_or_default();
         ensure!(
-            waits.starts_with("signing under \"CN=next root\""),
+            waits.starts_with("signing under \"CN=next root\"") && waits.contains("sa/straggler"),
             "{waits:?}"
         );
         ensure!(signed_under(report, "next root") == Some(0));
         Ok(())
     });
-    let took = turn.until_ca("signs by the next root", |report| {
+    turn.lab.delete("pod", &STRAGGLER.pod()).unwrap();
+    straggler.signal(Signal::SIGKILL).unwrap();
+    turn.until_ca("signs by the next root", |report| {
         all_trust(report, "next root")?;
         ensure!(report["waits"] == json!([]));
         Ok(())
     });
-    println!("(a) reached everybody after {took:?}");
-    leaves.extend(turn.leaves());
     // (c) likewise: until nothing is left that the old root signed.
     turn.put_ca(&next, &[&next.root]);
-    let took = turn.until_ca("trusts the next root alone", |report| {
+    turn.until_ca("keeps the old root", |report| {
+        let waits = report["waits"][0].as_str().unwrap_or_default();
+        ensure!(waits.starts_with("dropping "), "{waits:?}");
+        Ok(())
+    });
+    turn.renew_all();
+    leaves.extend(turn.leaves());
+    turn.until_ca("trusts the next root alone", |report| {
         ensure!(*root(report, &old) == Value::Null && report["waits"] == json!([]));
         ensure!(signed_under(report, "next root") == report["certificates"].as_u64());
         Ok(())
     });
-    println!("(b) reached everybody after {took:?}");
-    leaves.extend(turn.leaves());
-    let serial = turn.ca_report().unwrap()["roots"][0]["serial"].clone();
-    let only = BTreeSet::from([serial.as_str().unwrap().to_owned()]);
-    let started = std::time::Instant::now();
-    for node in Node::ALL {
-        e2e::handle::eventually("only the next root", crate::ground::LIFETIME, || {
-            for held in turn.certificates(node)? {
-                ensure!(held.roots == only, "{}: {:?}", held.identity, held.roots);
-            }
-            Ok(())
-        })
-        .unwrap();
-    }
-    println!("(c) reached everybody after {:?}", started.elapsed());
+    turn.until_roots_arrived();
     leaves.extend(turn.leaves());
     *turn.ca = next;
 
