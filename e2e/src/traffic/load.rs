@@ -117,6 +117,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Visits under way at a time; more would hide that they have come to a halt.
 const MOST_VISITS: usize = 256;
 const CHUNK: usize = 16 << 10;
+/// Bytes of a transfer that may be under way. A path slower than the rate slows the transfer and builds no backlog.
+const MOST_IN_FLIGHT: u64 = 256 << 10;
 const TELL: Duration = Duration::from_millis(100);
 
 /// What every part of the traffic knows.
@@ -298,7 +300,13 @@ async fn transfer(
 ) -> Result<(), Outcome> {
     let (reading, writing) = stream.into_split();
     let seed = format!("{}{:016x}", shared.plan.marker, rand::random::<u64>());
-    let mut send = std::pin::pin!(send(shared, writing, Payload::numbered(&seed), sent));
+    let mut send = std::pin::pin!(send(
+        shared,
+        writing,
+        Payload::numbered(&seed),
+        sent,
+        received
+    ));
     let mut receive = std::pin::pin!(receive(
         shared,
         reading,
@@ -325,6 +333,7 @@ async fn send(
     mut writing: OwnedWriteHalf,
     mut payload: Payload,
     sent: &Cell<u64>,
+    received: &Cell<u64>,
 ) -> Result<(), Outcome> {
     let pace = Duration::from_secs_f64(CHUNK as f64 / shared.plan.rate.max(1) as f64);
     let mut pace = interval(pace);
@@ -337,6 +346,9 @@ async fn send(
                 writing.shutdown().await?;
                 return Ok(());
             }
+        }
+        if sent.get() >= received.get() + MOST_IN_FLIGHT {
+            continue;
         }
         payload.fill(&mut chunk);
         // Counted before: what comes back of it may be there first.

@@ -112,10 +112,10 @@ spec:
     fn traffic(&self) -> Traffic {
         let volume = Volume {
             transfers: 2,
-            rate: 256 << 10,
+            rate: 64 << 10,
             talks: 1,
             requests: 10,
-            visits: 15,
+            visits: 10,
             ..Volume::default()
         };
         let at = |pod| lab().v4(pod, 9000).unwrap();
@@ -137,7 +137,7 @@ spec:
 struct Traffic(Vec<(String, Load)>);
 
 impl Traffic {
-    /// Waits until each load has made so many more visits, at 15 a second at most.
+    /// Waits until each load has made so many more visits, at 10 a second at most.
     fn next_visits(&self, count: usize) {
         std::thread::scope(|scope| {
             for (_, load) in &self.0 {
@@ -250,7 +250,7 @@ pub(crate) fn join_and_leave() {
     let after = village.traffic();
     assert!(is_direct(&village.pods[0], &village.pods[1]));
     // At least 4 s: a pod without connections would have been released after 3 s.
-    captured.next_visits(60);
+    captured.next_visits(40);
     for (pod, node) in on_nodes {
         assert!(
             has_logged(pod, node, "pod released").is_err(),
