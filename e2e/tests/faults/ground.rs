@@ -48,7 +48,7 @@ pub(crate) fn turn() -> Turn {
 }
 
 impl Turn {
-    /// Waits until the control plane answers and every pod is ready.
+    /// Waits until the control plane answers, every pod is ready and has its certificate.
     pub(crate) fn all_ready(&self) {
         eventually("everything is ready", HANG_TIMEOUT, || {
             let status = self.lab.must(&["status", "--output", "json"])?;
@@ -61,6 +61,19 @@ impl Turn {
         })
         .unwrap();
         self.lab.wait_for_ready_pods().unwrap();
+        // Open tunnels hide that a certificate lost in a fault is still being fetched.
+        for node in Node::ALL {
+            let available = self
+                .lab
+                .wait_for_config(node, "certificates are available", |dump| {
+                    for certificate in dump["certificates"].as_array().into_iter().flatten() {
+                        let (identity, state) = (&certificate["identity"], &certificate["state"]);
+                        ensure!(state == "Available", "{identity}: {state}");
+                    }
+                    Ok(())
+                });
+            available.unwrap();
+        }
     }
 
     pub(crate) fn echo(&self, pod: &str) -> SocketAddr {
@@ -164,6 +177,9 @@ pub(crate) fn judge(name: &str, trial: Trial<'_>) -> Verdict {
         traffic.answered(Line::Talk),
         traffic.failures().len(),
     );
+    for failure in traffic.failures().iter().take(10) {
+        println!("  {failure:?}");
+    }
     if let Err(error) = verdict.check() {
         panic!("{name}: {error:#}");
     }
