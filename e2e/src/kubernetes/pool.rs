@@ -34,6 +34,13 @@ pub(super) struct Origin {
 impl Origin {
     /// Records the state of a server that has just become ready.
     pub(super) async fn record(folder: TempDir, admin: &Admin) -> Result<Self> {
+        // The server may create its own Service after it is ready. That must not be deleted, or reappear during a test.
+        let service = "/api/v1/namespaces/default/services/kubernetes";
+        let deadline = Instant::now() + HANG_TIMEOUT;
+        while let Err(error) = admin.call(Method::GET, service, None).await {
+            ensure!(Instant::now() < deadline, "GET {service}: {error}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
         let list = admin.call(Method::GET, "/api/v1/namespaces", None).await?;
         let version = list["metadata"]["resourceVersion"].as_str();
         Ok(Self {
