@@ -436,10 +436,10 @@ fn a_caller_that_has_not_heard_of_a_pod_comes_in_plaintext_which_strict_pods_ref
 
 #[test]
 fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
-    if !Cgroups::are_possible() {
-        // Ordinary users, mostly; on a node the agent is root and the kubelet has made them.
-        return println!("not run: this user may make no cgroups by which pods are found");
-    }
+    assert!(
+        Cgroups::are_possible(),
+        "this test needs the right to create cgroups: run it as root"
+    );
     let (lab, _turn) = turn();
     let pod = Pod {
         name: "orphan",
