@@ -10,6 +10,7 @@
 //! connection that is broken is told and made again. Judges nothing: [`crate::load`] does.
 
 use std::cell::Cell;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -321,6 +322,8 @@ async fn transfer(
             Ok(()) => receive.await,
             // What broke the connection is better told by the side that reads.
             Err(outcome) => match timeout(Duration::from_secs(1), receive).await {
+                // The kernel reports a reset once. If the write got it, the read sees only the end of the stream.
+                Ok(Err(Outcome::Closed)) if outcome == Outcome::Reset => Err(outcome),
                 Ok(Err(told)) => Err(told),
                 _ => Err(outcome),
             },
@@ -353,7 +356,16 @@ async fn send(
         payload.fill(&mut chunk);
         // Counted before: what comes back of it may be there first.
         sent.set(sent.get() + CHUNK as u64);
-        shared.within(writing.write_all(&chunk)).await?;
+        let write = async {
+            match writing.write_all(&chunk).await {
+                // EPIPE, unlike ECONNRESET, means that the peer sent a FIN before it reset the connection.
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+                    Err(ErrorKind::UnexpectedEof.into())
+                }
+                written => written,
+            }
+        };
+        shared.within(write).await?;
     }
 }
 
