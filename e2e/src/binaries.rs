@@ -67,6 +67,9 @@ pub fn build_only(
         .and_then(|name| name.to_str())
         .unwrap_or_default();
     match profile {
+        "debug" if identity::FOR_TESTS => {
+            command.args(["--profile", "test"]);
+        }
         "debug" => {}
         "release" => {
             command.arg("--release");

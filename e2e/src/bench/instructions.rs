@@ -5,7 +5,7 @@
 //! change of ours. Each piece of work is run a few times and many times, and the difference counts. Left out is what
 //! chooses its code by the processor it finds: the ciphers of AWS-LC, and libraries of the system.
 //!
-//! The programs are those of the tests (profile dev, not incremental): nothing is built for this alone.
+//! The programs are those of the tests (profile test, not incremental): nothing is built for this alone.
 
 mod callgrind;
 
@@ -182,7 +182,7 @@ fn build(environment: &Environment) -> Result<BTreeMap<String, PathBuf>> {
     let mut command = Command::new(environment.cargo()?);
     command
         .current_dir(WORKSPACE)
-        .args(["build", "--workspace"])
+        .args(["build", "--workspace", "--profile", "test"])
         .args(PROGRAMS.map(|program| format!("--example={program}")))
         .args(["--message-format", "json-render-diagnostics", "--quiet"])
         .stdin(Stdio::null())
