@@ -53,8 +53,12 @@ spec:
                 ))
                 .unwrap();
         }
-        for pod in &village.pods {
+        // Each pod gets a port range that no client uses, which avoids the port collision that redirect/README.md lists as a
+        // known limit of leaving the mesh.
+        for (pod, ports) in village.pods.iter().zip(["10000 14999", "20000 24999"]) {
             lab().wait_ready(pod).unwrap();
+            let set = format!("echo {ports} >/proc/sys/net/ipv4/ip_local_port_range");
+            lab().must(&["exec", pod, "--", "sh", "-c", &set]).unwrap();
         }
         village
     }
