@@ -73,6 +73,8 @@ pub(crate) fn turn() -> Turn {
         })
         .unwrap();
     }
+    // The lab starts with another root than these tests use, and connections fail until every certificate is replaced.
+    turn.until_roots_arrived();
     turn
 }
 
