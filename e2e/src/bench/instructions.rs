@@ -5,7 +5,7 @@
 //! change of ours. Each piece of work is run a few times and many times, and the difference counts. Left out is what
 //! chooses its code by the processor it finds: the ciphers of AWS-LC, and libraries of the system.
 //!
-//! The programs are those of the tests (profile test, not incremental): nothing is built for this alone.
+//! The programs are built in the Cargo profile `instructions`, so that a change of another profile moves no figure.
 
 mod callgrind;
 
@@ -177,12 +177,12 @@ fn table(before: &Figures, now: &Figures, tolerance: f64) -> (String, bool) {
     (text, good)
 }
 
-/// Builds the programs that do the work, with the features of the whole workspace, as the tests have been.
+/// Builds the programs that do the work, with the features of the whole workspace.
 fn build(environment: &Environment) -> Result<BTreeMap<String, PathBuf>> {
     let mut command = Command::new(environment.cargo()?);
     command
         .current_dir(WORKSPACE)
-        .args(["build", "--workspace", "--profile", "test"])
+        .args(["build", "--workspace", "--profile", "instructions"])
         .args(PROGRAMS.map(|program| format!("--example={program}")))
         .args(["--message-format", "json-render-diagnostics", "--quiet"])
         .stdin(Stdio::null())
