@@ -274,8 +274,10 @@ fn an_agent_that_lost_its_memory_finds_its_pods_among_the_nodes_processes() {
         metrics.contains("redirect_sandboxes_found_total 1"),
         "{metrics}"
     );
-    assert!(lab.rules());
-    assert!(lab.node_set_holds_the_pod());
+    // The agent programs the pod and the node after it has sent the pod to ztunnel.
+    lab.until("the rules hold", || {
+        lab.rules() && lab.node_set_holds_the_pod()
+    });
     assert_eq!(lab.annotation().as_deref(), Some("enabled"));
     // And it is remembered from now on.
     assert!(lab.run_dir().join("pods/u1.json").exists());
