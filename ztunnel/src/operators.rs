@@ -152,12 +152,10 @@ mod tests {
 
     #[tokio::test]
     async fn ports_go_from_one_to_the_next_and_back_without_being_closed() {
-        let held = [(); 3].map(|()| StdListener::bind("127.0.0.1:0").expect("binds"));
-        let [admin, stats, readiness] = held.map(|one| one.local_addr().expect("bound").port());
         let ports = Ports {
-            admin,
-            stats,
-            readiness,
+            admin: 0,
+            stats: 0,
+            readiness: 0,
         };
         let tables = |words: &'static str| {
             let routes = Routes::new().get("/", move |_| ops::admin::text(StatusCode::OK, words));
@@ -169,6 +167,11 @@ mod tests {
         };
         let (_end, drain) = ops::shutdown::channel();
         let first = Operators::open(&ports, tables("first"), Sockets::default()).expect("opens");
+        let [admin, stats, readiness] = ["admin", "stats", "readiness"].map(|name| {
+            let server = first.servers.iter().find(|server| server.name == name);
+            let address = server.expect(name).listener.local_addr();
+            address.expect("is bound").port()
+        });
         first.serve(&drain).expect("serves");
         assert!(ask(stats).await.expect("answers").ends_with("first"));
 

@@ -24,7 +24,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tracing::debug;
 
 use crate::health::Readiness;
@@ -246,7 +246,9 @@ impl Routes {
     where
         T: AsyncRead + AsyncWrite + Unpin,
     {
-        let service = service_fn(move |request| {
+        let first_request = Notify::new();
+        let service = service_fn(|request| {
+            first_request.notify_one();
             let routes = Arc::clone(&self);
             async move { Ok::<_, Infallible>(routes.respond(request).await) }
         });
@@ -257,9 +259,15 @@ impl Routes {
             .max_buf_size(MAX_HEADER_BUFFER)
             .serve_connection(TokioIo::new(socket), service);
         tokio::pin!(connection);
+        // hyper closes a connection that it has read nothing from, which would fail a probe accepted just before the
+        // drain. `HEADER_READ_TIMEOUT` bounds the wait.
+        let closing = async {
+            first_request.notified().await;
+            draining.requested().await;
+        };
         tokio::select! {
             result = &mut connection => result,
-            () = draining.requested() => {
+            () = closing => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
@@ -400,6 +408,22 @@ mod tests {
         assert!(post.starts_with("HTTP/1.1 405 "), "{post}");
         let other = ask(routes, &request("GET", "/nope", "")).await;
         assert!(other.starts_with("HTTP/1.1 404 "), "{other}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_accepted_before_the_drain_gets_its_first_response() {
+        let routes = Arc::new(Routes::new().get("/", |_| text(StatusCode::OK, "served")));
+        let (shutdown, drain) = shutdown::channel();
+        let (mut client, server) = tokio::io::duplex(1024);
+        shutdown.start();
+        let served = tokio::spawn(routes.converse(server, drain));
+        tokio::time::sleep(HEADER_READ_TIMEOUT / 2).await;
+        let request = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
+        client.write_all(request).await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with("served"), "{response}");
+        served.await.unwrap().unwrap();
     }
 
     #[tokio::test]

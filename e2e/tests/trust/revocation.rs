@@ -182,6 +182,7 @@ fn a_proxy_whose_own_certificate_is_revoked_says_so_and_asks_for_another() {
         turn.log_has(Node::A, "own certificate is revoked")
     })
     .unwrap();
+    turn.all_ready();
     works(&turn, &client).unwrap();
 
     // No other certificate helps while the authority itself is revoked.
