@@ -102,7 +102,11 @@ impl ControlPlane {
 
     /// A page for operators, if it answers with one.
     pub async fn page(&self, path: &str) -> Result<serde_json::Value> {
-        let answer = http::get(TcpStream::connect(self.admin).await?, "admin", path).await?;
+        let connection = TcpStream::connect(self.admin).await.with_context(|| {
+            let log = std::fs::read_to_string(self.state.with_file_name("log"));
+            format!("istiod-lite does not answer: {}", log.unwrap_or_default())
+        })?;
+        let answer = http::get(connection, "admin", path).await?;
         ensure!(answer.status == 200, "{path} answered {}", answer.status);
         Ok(serde_json::from_str(&answer.body)?)
     }
