@@ -152,6 +152,9 @@ fn service(service: &wire::Service) -> Value {
     );
     out.add("canonical", service.canonical);
     out.named("visibility", service.visibility().as_str_name(), "PUBLIC");
+    if let Some(entry) = &service.service_entry {
+        out.add("exportTo", entry.export_to.clone());
+    }
     out.into()
 }
 

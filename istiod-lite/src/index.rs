@@ -11,6 +11,7 @@
 //! facts alone, so that the outcome is that of building all from scratch, which a
 //! property test checks. What does not change in content is no change.
 
+mod addresses;
 mod allocate;
 mod derive;
 mod fold;
@@ -210,6 +211,7 @@ impl Index {
 
     fn derive_all(&mut self, mut changes: Changes) -> Changes {
         changes.conditions.extend(self.allocate());
+        self.dirty.extend(self.world.addresses.take_affected());
         let mut told = Told::default();
         while let Some(subject) = self.dirty.pop_first() {
             let derived = self.derive(&subject);
@@ -283,12 +285,12 @@ impl Index {
         derived: impl Iterator<Item = (Place, Bytes)>,
         told: &mut Told,
     ) {
-        let mut before = self.resources.remove(&subject).unwrap_or_default();
+        let before = self.resources.remove(&subject).unwrap_or_default();
+        let mut before: BTreeMap<Place, Version> = before.into_iter().collect();
         let mut now = Vec::with_capacity(derived.size_hint().0);
         for (place, body) in derived {
             let version = Version::of(&body);
-            let known = before.iter().position(|(known, _)| *known == place);
-            let known = known.map(|position| before.swap_remove(position));
+            let known = before.remove_entry(&place);
             // The name that is known is shared with the catalogue.
             let (place, before) = match known {
                 Some((known, version)) => (known, Some(version)),

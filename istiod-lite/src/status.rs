@@ -48,10 +48,12 @@ pub fn manager(revisions: &[String]) -> String {
 const WAYPOINT_BOUND: &str = "istio.io/WaypointBound";
 const WAYPOINT_MISSING: &str = "istio.io/WaypointMissing";
 const VISIBILITY_APPLIED: &str = "istio.io/VisibilityApplied";
+const ADDRESS_CONFLICT: &str = "culvert.io/AddressConflict";
 const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 
 /// All the questions that we answer. What others say of an object is not ours to judge.
-const OURS: [&str; 5] = [
+const OURS: [&str; 6] = [
+    ADDRESS_CONFLICT,
     policies::WAYPOINT_ACCEPTED,
     WAYPOINT_BOUND,
     WAYPOINT_MISSING,
@@ -245,6 +247,21 @@ pub fn visibility_applied(visibility: Visibility) -> Option<Condition> {
         verdict: Verdict::True,
         reason,
         message: message.to_owned(),
+    })
+}
+
+/// Says which addresses of a ServiceEntry or WorkloadEntry belong to other objects.
+pub fn address_conflict(conflicts: &[String]) -> Option<Condition> {
+    const SHOWN: usize = 8;
+    let mut message = conflicts[..conflicts.len().min(SHOWN)].join("; ");
+    if conflicts.len() > SHOWN {
+        message = format!("{message}; and {} more", conflicts.len() - SHOWN);
+    }
+    (!conflicts.is_empty()).then_some(Condition {
+        kind: ADDRESS_CONFLICT,
+        verdict: Verdict::True,
+        reason: "AddressInUse",
+        message,
     })
 }
 

@@ -378,7 +378,14 @@ fn entry() -> impl Strategy<Value = Object> {
     let shape = (
         prop::collection::vec(host(), 1..3),
         one_of(&["NONE", "STATIC", "DNS"]),
-        one_of(&["", "10.9.0.1", "10.9.0.0/24"]),
+        one_of(&[
+            "",
+            "10.9.0.1",
+            "10.9.0.0/24",
+            "10.0.0.1",
+            "10.0.0.0/24",
+            "192.0.2.1",
+        ]),
         prop::collection::vec(one_of(&["192.0.2.1", "h.example.com"]), 0..3),
         labels(),
     );
@@ -389,11 +396,11 @@ fn entry() -> impl Strategy<Value = Object> {
         labels(),
         waypoint(),
         shape,
-        0..3_i64,
+        (0..3_i64, one_of(&["*", "*", ".", "x", "~"])),
         canary,
     )
         .prop_map(
-            |(namespace, name, labels, waypoint, shape, age, (canary, weight))| {
+            |(namespace, name, labels, waypoint, shape, (age, export_to), (canary, weight))| {
                 let (hosts, resolution, address, endpoints, selector) = shape;
                 let mut labels = with_waypoint(labels, waypoint);
                 labels["istio.io/use-waypoint-canary"] = canary.into();
@@ -411,6 +418,7 @@ fn entry() -> impl Strategy<Value = Object> {
                                  "annotations": {"istio.io/use-waypoint-canary-weight": weight},
                                  "creationTimestamp": format!("2024-01-0{}T00:00:00Z", age + 1)},
                     "spec": {"hosts": hosts, "resolution": resolution, "addresses": addresses,
+                             "exportTo": [export_to],
                              "endpoints": endpoints, "workloadSelector": {"labels": selector},
                              "ports": [{"number": 80, "name": "web", "protocol": "TCP"}]},
                     "status": {"addresses": [{"host": "a.example.com", "value": "240.240.0.1"}]},
@@ -425,7 +433,14 @@ fn workload_entry() -> impl Strategy<Value = Object> {
         name(),
         labels(),
         waypoint(),
-        one_of(&["192.0.2.1", "h.example.com", ""]),
+        one_of(&[
+            "192.0.2.1",
+            "192.0.2.1",
+            "10.0.0.1",
+            "10.9.0.1",
+            "h.example.com",
+            "",
+        ]),
         (one_of(&["", "net1", "net2"]), one_of(&["", "db"])),
     )
         .prop_map(

@@ -153,6 +153,7 @@ fn workload_service() {
     use workload::load_balancing::{HealthPolicy, Mode, Scope};
     check(
         workload::Service {
+            service_entry: None,
             name: text("n"),
             namespace: text("s"),
             hostname: text("h"),

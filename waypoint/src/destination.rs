@@ -64,19 +64,24 @@ pub enum Unserved {
 }
 
 impl Destination {
-    /// Finds out what `authority` means.
+    /// Finds out what `authority` means to a client of a namespace.
     ///
     /// # Errors
     /// Says why it is not served.
-    pub fn of(known: &Known, own: &Own, authority: &Authority) -> Result<Self, Unserved> {
+    pub fn of(
+        known: &Known,
+        own: &Own,
+        authority: &Authority,
+        client: &str,
+    ) -> Result<Self, Unserved> {
         let pod = own_workload(&known.mesh, own)?;
         known.settings.as_ref().ok_or(Unserved::Unsettled)?;
         let found = match authority {
             Authority::Addr(address) => known
                 .mesh
-                .find(&own.network, address.ip().to_canonical(), None)
+                .find(&own.network, address.ip().to_canonical(), Some(client))
                 .ok_or(Unserved::UnknownAddress(*address))?,
-            Authority::Host(host, _) => by_host(&known.mesh, pod, host)?,
+            Authority::Host(host, _) => by_host(&known.mesh, pod, host, client)?,
         };
         let not_ours = |what: String| Unserved::NotOurs {
             what,
@@ -159,12 +164,15 @@ pub fn own_workload<'s>(mesh: &'s Store, own: &Own) -> Result<&'s Arc<Workload>,
     found.ok_or_else(|| Unserved::OwnPod(format!("{}/{}", own.namespace, own.pod)))
 }
 
-/// The service of a host name that is bound to us, or else the first.
-fn by_host(mesh: &Store, pod: &Workload, host: &str) -> Result<Found, Unserved> {
-    let mut ours = mesh
+/// The service that a client means by a host name. Those that are bound to this waypoint come first.
+fn by_host(mesh: &Store, pod: &Workload, host: &str, client: &str) -> Result<Found, Unserved> {
+    let service = mesh
         .services_by_host(host)
-        .filter(|service| is_ours(mesh, service, pod));
-    let service = ours.next().or_else(|| mesh.services_by_host(host).next());
+        .filter(|service| service.is_visible_to(Some(client)))
+        .min_by_key(|service| {
+            let is_own = *service.namespace == *client;
+            (!is_ours(mesh, service, pod), !is_own, !service.canonical)
+        });
     let service = service.ok_or_else(|| Unserved::UnknownHost(host.to_owned()))?;
     Ok(Found::Service(service.clone()))
 }

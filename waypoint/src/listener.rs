@@ -188,7 +188,8 @@ async fn admit(waypoint: &Waypoint, arrival: &Arrival) -> Result<(Destination, T
     let own = &waypoint.own;
     let mut facts = arrival.facts(own.address);
     let ask = |known: &crate::state::Known| {
-        let destination = Destination::of(known, own, &arrival.request.authority)?;
+        let (authority, client) = (&arrival.request.authority, arrival.identity.namespace());
+        let destination = Destination::of(known, own, authority, client)?;
         let pod = own_workload(&known.mesh, own)?;
         let policies = authorize::policies(&known.mesh, pod);
         match authorize::decide(&policies, &facts) {

@@ -144,7 +144,7 @@ impl<'a> Caller<'a> {
 
     /// Opens the way to the other end; none where the client was refused, which is recorded.
     async fn open(&self, client: Client) -> Option<Open> {
-        if let Err(failure) = self.learn().await {
+        if let Err(failure) = self.learn(self.original).await {
             let pod = self.pod;
             pod.refuse_early(Reporter::Source, self.peer, self.original, &failure);
             client.refuse(&failure).await;
@@ -196,15 +196,19 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Learns of the destination, where this node doesn't follow the whole mesh.
-    async fn learn(&self) -> Result<(), Failure> {
+    /// Learns of a destination, where this node doesn't follow the whole mesh.
+    async fn learn(&self, destination: SocketAddr) -> Result<(), Failure> {
         let shared = &self.pod.shared;
         let Some(on_demand) = &shared.on_demand else {
             return Ok(());
         };
         let needs = |store: &mesh::Store| {
             let standings = shared.endpoints.standings();
-            route::needs::outbound(store, &self.connection(&standings, &[]))
+            let connection = route::Outbound {
+                destination,
+                ..self.connection(&standings, &[])
+            };
+            route::needs::outbound(store, &connection)
         };
         Box::pin(on_demand.learn(&shared.mesh, needs)).await
     }
@@ -212,12 +216,33 @@ impl<'a> Caller<'a> {
     /// The way there; straight through this node where that is allowed and possible.
     async fn hop(&self, tried: &[Endpoint]) -> Result<Hop, Refused> {
         let route = self.route(tried).await;
+        let route = self.follow(route, tried).await?;
         let shortcut = same_node::shortcut(self, &route);
         let hop = Hop::of(route)?;
         Ok(match shortcut {
             Some(shortcut) => hop.through(shortcut),
             None => hop,
         })
+    }
+
+    /// Looks up the owner of a declared endpoint's address, which may only now be known: it was resolved by name, or
+    /// this node asks for addresses on demand.
+    async fn follow(&self, route: Route, tried: &[Endpoint]) -> Result<Route, Refused> {
+        let Some(endpoint) = route::declared_address(&route) else {
+            return Ok(route);
+        };
+        self.learn(endpoint).await.map_err(|failure| Refused {
+            reason: route::Refusal::UnknownOwner {
+                endpoint,
+                cause: failure.to_string(),
+            },
+            service: None,
+        })?;
+        let shared = &self.pod.shared;
+        let store = shared.mesh.read();
+        let standings = shared.endpoints.standings();
+        let connection = self.connection(&standings, tried);
+        Ok(route::follow(&store, &connection, route, &mut rand::rng()))
     }
 
     /// Where that leads now, other than to endpoints that were tried or whose names lead nowhere.

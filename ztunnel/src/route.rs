@@ -15,9 +15,11 @@
 //!    │    ├─ endpoint speaks TCP ──────────────► Direct
 //!    │    └─ no endpoint ──────────────────────► Refused
 //!    │         each of these, at an endpoint known by name: Unresolved, to be settled with an address
+//!    │         a declared endpoint at a mesh pod's address or a cluster IP: decided again, for that address
 //!    └─ anything else ─────────────────────────► Passthrough
 //! ```
 
+mod declared;
 mod gateway;
 mod inbound;
 pub mod needs;
@@ -40,6 +42,7 @@ use spiffe::SpiffeId;
 use crate::config::Socks5;
 use crate::hostnames::HostError;
 
+pub use declared::{declared_address, follow};
 use gateway::through_gateway;
 pub use inbound::{
     Announced, InboundRefusal, NextHop, accept_destination, candidate_services,
@@ -173,6 +176,17 @@ pub enum Refusal {
     /// It would come back to this proxy.
     #[error("{0} is a port of this pod's own proxy")]
     Loop(SocketAddr),
+    /// Endpoints lead from one cluster IP to the next without reaching a workload.
+    #[error("endpoint {0} is a cluster IP whose endpoints are cluster IPs again")]
+    EndpointLoop(SocketAddr),
+    /// The control plane did not say who has the address of a declared endpoint.
+    #[error("the owner of endpoint {endpoint} is unknown: {cause}")]
+    UnknownOwner {
+        /// The endpoint.
+        endpoint: SocketAddr,
+        /// Why the lookup failed.
+        cause: String,
+    },
     /// The service has no endpoint for it.
     #[error("service {service} cannot take the connection: {reason}")]
     NoEndpoint {
@@ -267,22 +281,24 @@ pub fn route(store: &Store, connection: Outbound<'_>, rng: &mut impl Rng) -> Rou
         destination: canonical(connection.destination),
         ..connection
     };
-    let meant = service_meant(store, &connection);
-    let decided = decide(store, &connection, meant.as_ref(), rng);
+    let route = to_destination(store, &connection, rng);
+    follow(store, &connection, route, rng)
+}
+
+fn to_destination(store: &Store, connection: &Outbound<'_>, rng: &mut impl Rng) -> Route {
+    let meant = service_meant(store, connection);
+    let decided = decide(store, connection, meant.as_ref(), rng);
     decided.unwrap_or_else(|reason| Route::Refused {
         reason,
         service: meant,
     })
 }
 
-/// The service that the connection is addressed to. An address that is a workload's as well does not count, so that
-/// such a connection takes no service's waypoint.
+/// The service that the connection is addressed to.
 fn service_meant(store: &Store, connection: &Outbound<'_>) -> Option<Arc<Service>> {
-    let client = Some(&*connection.source.namespace);
-    match store.find(connection.network, connection.destination.ip(), client)? {
-        Found::Service(service) => Some(service),
-        Found::Workload(_) => None,
-    }
+    let (ip, client) = (connection.destination.ip(), &*connection.source.namespace);
+    let service = store.service_by_vip(connection.network, ip, Some(client));
+    service.cloned()
 }
 
 fn decide(
@@ -331,7 +347,6 @@ fn upstream(
     let source = connection.source;
     let (ip, port) = (connection.destination.ip(), connection.destination.port());
     let client = Some(&*source.namespace);
-    // Here a service comes before a workload of the same address: a service is what a client means by a name.
     if let Some(service) = store.service_by_vip(&source.network, ip, client) {
         if service.load_balancer.mode == Mode::Passthrough {
             return Ok(None);

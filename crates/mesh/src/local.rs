@@ -285,6 +285,7 @@ fn service(
         ip_families: entry.ip_families,
         canonical: entry.canonical,
         visibility: entry.visibility,
+        entry: None,
     })
 }
 

@@ -42,6 +42,17 @@ pub struct Service {
     pub canonical: bool,
     /// Who may see it.
     pub visibility: Visibility,
+    /// The ServiceEntry that defines it. Only our control plane sends this.
+    pub entry: Option<Box<Entry>>,
+}
+
+/// The properties of a ServiceEntry that decide which clients get its hosts and addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Entry {
+    /// Creation time in Unix seconds, or 0.
+    pub created: i64,
+    /// The namespaces that see it. Empty leaves that to [`Service::visibility`].
+    pub export_to: Vec<String>,
 }
 
 impl Service {
@@ -61,6 +72,7 @@ impl Service {
             ip_families: IpFamilies::Automatic,
             canonical: false,
             visibility: Visibility::Public,
+            entry: None,
         }
     }
 
@@ -74,10 +86,22 @@ impl Service {
 
     /// Whether clients of a namespace may see it; no namespace sees everything.
     pub fn is_visible_to(&self, client_namespace: Option<&str>) -> bool {
-        match (self.visibility, client_namespace) {
-            (Visibility::Public, _) | (_, None) => true,
-            (Visibility::Namespace, Some(client)) => *self.namespace == *client,
-        }
+        let Some(client) = client_namespace else {
+            return true;
+        };
+        let export_to = self
+            .entry
+            .as_ref()
+            .map_or(&[][..], |entry| &entry.export_to);
+        (self.visibility == Visibility::Public || *self.namespace == *client)
+            && (export_to.is_empty() || export_to.iter().any(|to| to == client))
+    }
+
+    /// Whether it is a Kubernetes Service. Other control planes do not mark ServiceEntries, so the host name is checked too.
+    pub fn is_kubernetes(&self) -> bool {
+        let mut labels = self.hostname.split('.');
+        let expected = [&*self.name, &*self.namespace, "svc"];
+        self.entry.is_none() && expected.iter().all(|label| labels.next() == Some(label))
     }
 
     /// The waypoint of one connection that is addressed to it: drawn by weight where any has some, else the single one.

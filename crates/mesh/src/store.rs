@@ -57,6 +57,12 @@ pub enum Found {
     Service(Arc<Service>),
 }
 
+/// [`Found`], borrowed.
+enum Owner<'a> {
+    Workload(&'a Arc<Workload>),
+    Service(&'a Arc<Service>),
+}
+
 /// What an update changed; nothing in it was merely repeated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changes {
@@ -225,14 +231,17 @@ impl Store {
         self.services.get(namespace, hostname)
     }
 
-    /// The service that a client means by a virtual address; without a client's namespace all are visible.
+    /// The service that a client means by an address, by the precedence of [`Self::find`]. Without a client's namespace all are visible.
     pub fn service_by_vip(
         &self,
         network: &str,
         address: IpAddr,
         client_namespace: Option<&str>,
     ) -> Option<&Arc<Service>> {
-        self.services.by_vip(network, address, client_namespace)
+        match self.owner(network, address, client_namespace)? {
+            Owner::Service(service) => Some(service),
+            Owner::Workload(_) => None,
+        }
     }
 
     /// The service that a client means by a host name.
@@ -249,39 +258,65 @@ impl Store {
         self.services.of_host(hostname)
     }
 
-    /// What an address stands for: a workload, or else a service.
+    /// What an address stands for. Every lookup of a destination uses this precedence:
+    ///
+    /// 1. a pod, or another workload whose address no user wrote;
+    /// 2. a Kubernetes Service;
+    /// 3. a ServiceEntry with exactly this address;
+    /// 4. a WorkloadEntry or ServiceEntry endpoint that speaks HBONE or has a waypoint;
+    /// 5. a ServiceEntry whose range holds the address;
+    /// 6. any other WorkloadEntry or ServiceEntry endpoint.
     pub fn find(
         &self,
         network: &str,
         address: IpAddr,
         client_namespace: Option<&str>,
     ) -> Option<Found> {
-        if let Some(workload) = self.workload_by_ip(network, address) {
-            return Some(Found::Workload(workload.clone()));
-        }
-        self.service_by_vip(network, address, client_namespace)
-            .map(|service| Found::Service(service.clone()))
+        Some(match self.owner(network, address, client_namespace)? {
+            Owner::Workload(workload) => Found::Workload(workload.clone()),
+            Owner::Service(service) => Found::Service(service.clone()),
+        })
     }
 
-    /// What a reference to a waypoint or gateway stands for: a service, or else a workload.
+    fn owner(&self, network: &str, address: IpAddr, client: Option<&str>) -> Option<Owner<'_>> {
+        let workload = self.workload_by_ip(network, address);
+        let workload_if = |holds: fn(&Workload) -> bool| {
+            workload.filter(|found| holds(found)).map(Owner::Workload)
+        };
+        let exact = || self.services.by_address(network, address, client);
+        let range = || self.services.by_range(network, address, client);
+        workload_if(|workload| !workload.is_declared())
+            .or_else(|| exact().map(Owner::Service))
+            .or_else(|| workload_if(Workload::is_protected))
+            .or_else(|| range().map(Owner::Service))
+            .or_else(|| workload.map(Owner::Workload))
+    }
+
+    /// The mesh pod or Kubernetes Service at an address. An endpoint that a user declares there is reached the way its
+    /// owner is, never in plaintext.
+    pub fn assigned(&self, network: &str, address: IpAddr) -> Option<Found> {
+        self.find(network, address, None)
+            .filter(|found| match found {
+                Found::Workload(workload) => !workload.is_declared() && workload.is_protected(),
+                Found::Service(service) => service.is_kubernetes(),
+            })
+    }
+
+    /// What a reference to a waypoint or gateway stands for. A host name is a service's, or else a workload's.
     pub fn gateway(
         &self,
         reference: &GatewayDestination,
         client_namespace: Option<&str>,
     ) -> Option<Found> {
-        let (service, workload) = match reference {
-            GatewayDestination::Address(at) => (
-                self.service_by_vip(&at.network, at.address, client_namespace),
-                self.workload_by_ip(&at.network, at.address),
-            ),
-            GatewayDestination::Hostname(host) => (
-                self.service(&host.namespace, &host.hostname),
-                self.workload_by_hostname(&host.namespace, &host.hostname),
-            ),
-        };
-        match (service, workload) {
-            (Some(service), _) => Some(Found::Service(service.clone())),
-            (None, workload) => workload.cloned().map(Found::Workload),
+        match reference {
+            GatewayDestination::Address(at) => self.find(&at.network, at.address, client_namespace),
+            GatewayDestination::Hostname(host) => {
+                let service = self.service(&host.namespace, &host.hostname);
+                service.cloned().map(Found::Service).or_else(|| {
+                    let workload = self.workload_by_hostname(&host.namespace, &host.hostname);
+                    workload.cloned().map(Found::Workload)
+                })
+            }
         }
     }
 

@@ -117,6 +117,16 @@ impl Workload {
             .map(|m| &m.ports)
     }
 
+    /// Whether a user wrote its address: in a WorkloadEntry, a ServiceEntry or an EndpointSlice.
+    pub fn is_declared(&self) -> bool {
+        self.uid.contains("/networking.istio.io/") || self.uid.contains("/discovery.k8s.io/")
+    }
+
+    /// Whether connections to its address go through a tunnel, to itself or to its waypoint.
+    pub fn is_protected(&self) -> bool {
+        self.protocol == TunnelProtocol::Hbone || self.waypoint.is_some()
+    }
+
     /// Whether connections from and to it need a certificate of its identity.
     pub fn needs_certificate(&self) -> bool {
         self.protocol == TunnelProtocol::Hbone || self.native_tunnel

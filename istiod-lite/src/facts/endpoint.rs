@@ -62,6 +62,14 @@ impl Endpoint {
         }
     }
 
+    /// Its IP address, if it has one.
+    pub fn ip(&self) -> Option<IpAddr> {
+        match self.address {
+            EndpointAddress::Ip(ip) => Some(ip),
+            EndpointAddress::Hostname(_) | EndpointAddress::Gateway => None,
+        }
+    }
+
     /// Its own port of a name.
     pub fn port(&self, name: &str) -> Option<u16> {
         let named = self.ports.iter().find(|(known, _)| known == name);
@@ -115,6 +123,7 @@ pub fn read(
 
 fn read_address(text: &str, network: Option<&str>) -> Result<EndpointAddress, &'static str> {
     if let Ok(ip) = text.parse::<IpAddr>() {
+        let ip = ip.to_canonical();
         return if ip.is_unspecified() || ip.is_multicast() {
             Err("is nobody's address")
         } else {

@@ -2,7 +2,11 @@
 //! What the index keeps of a ServiceEntry: a service for each of its hosts, and the
 //! endpoints that are written into it.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use cluster::kinds;
 use ipnet::IpNet;
@@ -17,6 +21,14 @@ use super::{
 };
 use crate::wellknown;
 
+/// Limits of one entry. Istio's CRD allows 256 hosts, addresses and ports, and 4,096 endpoints.
+const MAX_HOSTS: usize = 4096;
+const MAX_ADDRESSES: usize = 1024;
+const MAX_PORTS: usize = 1024;
+const MAX_ENDPOINTS: usize = 4096;
+/// Every host repeats the addresses and ports, and every endpoint lists the ports of every host.
+const MAX_COMBINATIONS: usize = 500_000;
+
 /// Services that Kubernetes doesn't know.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ServiceEntry {
@@ -30,7 +42,9 @@ pub struct ServiceEntry {
     pub vips: Vec<IpNet>,
     /// Whether its hosts are to be given addresses.
     pub allocation: Allocation,
-    /// The addresses that its hosts were given before.
+    /// The namespaces that `exportTo` names; none when it is exported to all.
+    pub export_to: Option<BTreeSet<String>>,
+    /// The addresses that its hosts were given before, ordered by host.
     pub allocated: Vec<(Arc<str>, IpAddr)>,
     /// Its ports, in order.
     pub ports: Vec<ServicePort>,
@@ -96,11 +110,30 @@ impl ServiceEntry {
 
     /// The hosts that are to be given addresses.
     pub fn hosts_to_address(&self) -> impl Iterator<Item = &Arc<str>> {
-        let wanted = self.allocation == Allocation::Wanted;
-        let wildcards = self.resolution == Resolution::DynamicDns;
-        let eligible = move |host: &&Arc<str>| wanted && (wildcards || !is_wildcard(host));
-        self.hosts.iter().filter(eligible)
+        self.hosts.iter().filter(|host| self.needs_address(host))
     }
+
+    /// Whether one of its hosts is to be given addresses.
+    pub fn needs_address(&self, host: &str) -> bool {
+        self.allocation == Allocation::Wanted
+            && (self.resolution == Resolution::DynamicDns || !is_wildcard(host))
+    }
+
+    /// Whether `exportTo` includes a namespace.
+    pub fn is_exported_to(&self, namespace: &str) -> bool {
+        let export_to = self.export_to.as_ref();
+        export_to.is_none_or(|namespaces| namespaces.contains(namespace))
+    }
+}
+
+/// The addresses of one host, in a list that is ordered by host.
+pub fn addresses_of<'a>(
+    all: &'a [(Arc<str>, IpAddr)],
+    host: &'a str,
+) -> impl Iterator<Item = IpAddr> {
+    let rest = &all[all.partition_point(|(of, _)| **of < *host)..];
+    let own = rest.iter().take_while(move |(of, _)| **of == *host);
+    own.map(|(_, address)| *address)
 }
 
 /// Whether a host stands for all names below a domain.
@@ -112,7 +145,14 @@ pub fn is_wildcard(host: &str) -> bool {
 /// traffic to that address would go by as if nobody had spoken for it.
 pub fn read(entry: &kinds::ServiceEntry) -> Read<Option<ServiceEntry>> {
     let (meta, spec) = (&entry.metadata, &entry.spec);
+    if let Some(problem) = over_limit(spec) {
+        return Read {
+            facts: None,
+            problems: vec![problem],
+        };
+    }
     let mut problems = Vec::new();
+    let namespace = meta.namespace.as_deref().unwrap_or_default();
     let labels: Labels = meta.labels.clone().unwrap_or_default();
     let Some(vips) = addresses(&spec.addresses, &mut problems) else {
         return Read {
@@ -137,6 +177,7 @@ pub fn read(entry: &kinds::ServiceEntry) -> Read<Option<ServiceEntry>> {
         hosts: hosts(&spec.hosts, &mut problems),
         vips,
         allocation,
+        export_to: export_to(&spec.export_to, namespace, &mut problems),
         allocated: allocated(entry.status.as_ref(), &mut problems),
         ports: ports(&spec.ports, &mut problems),
         resolution,
@@ -163,7 +204,48 @@ pub fn read(entry: &kinds::ServiceEntry) -> Read<Option<ServiceEntry>> {
     }
 }
 
+fn over_limit(spec: &kinds::ServiceEntrySpec) -> Option<Problem> {
+    let (hosts, addresses) = (spec.hosts.len(), spec.addresses.len());
+    let (ports, endpoints) = (spec.ports.len(), spec.endpoints.len());
+    let per_host = ports.max(1).saturating_mul(endpoints + 1);
+    let combinations = hosts.saturating_mul(per_host.saturating_add(addresses));
+    let limits = [
+        ("spec.hosts", "hosts", hosts, MAX_HOSTS),
+        ("spec.addresses", "addresses", addresses, MAX_ADDRESSES),
+        ("spec.ports", "ports", ports, MAX_PORTS),
+        ("spec.endpoints", "endpoints", endpoints, MAX_ENDPOINTS),
+        (
+            "spec",
+            "combinations of a host with an address, port or endpoint port",
+            combinations,
+            MAX_COMBINATIONS,
+        ),
+    ];
+    let (field, what, count, limit) = limits.into_iter().find(|(.., n, limit)| n > limit)?;
+    let reason =
+        format!("has {count} {what}, and the limit is {limit}; the whole entry is left out");
+    Some(Problem::new(field, reason))
+}
+
+fn export_to(texts: &[String], own: &str, problems: &mut Vec<Problem>) -> Option<BTreeSet<String>> {
+    let mut namespaces = BTreeSet::new();
+    for (position, text) in texts.iter().enumerate() {
+        match text.as_str() {
+            "*" | "~" => {}
+            "." => namespaces.extend([own.to_owned()]),
+            name if is_host(name) && !name.contains('.') => namespaces.extend([name.to_owned()]),
+            _ => problems.push(Problem::new(
+                format!("spec.exportTo[{position}]"),
+                format!("{text:?} is not a namespace, \".\", \"*\" or \"~\"; it is left out"),
+            )),
+        }
+    }
+    let all = texts.is_empty() || texts.iter().any(|text| text == "*");
+    (!all).then_some(namespaces)
+}
+
 fn hosts(texts: &[String], problems: &mut Vec<Problem>) -> Vec<Arc<str>> {
+    let mut known = BTreeSet::new();
     let mut hosts: Vec<Arc<str>> = Vec::new();
     for (position, text) in texts.iter().enumerate() {
         let host = text.to_ascii_lowercase();
@@ -172,7 +254,7 @@ fn hosts(texts: &[String], problems: &mut Vec<Problem>) -> Vec<Arc<str>> {
                 format!("spec.hosts[{position}]"),
                 format!("{text:?} is no host name; it is left out"),
             ));
-        } else if !hosts.iter().any(|known| **known == *host) {
+        } else if known.insert(host.clone()) {
             hosts.push(host.into());
         }
     }
@@ -226,7 +308,7 @@ fn allocated(
     problems: &mut Vec<Problem>,
 ) -> Vec<(Arc<str>, IpAddr)> {
     let given = status.map(|s| s.addresses.as_slice()).unwrap_or_default();
-    let mut allocated = Vec::new();
+    let mut allocated: Vec<(Arc<str>, IpAddr)> = Vec::new();
     for (position, address) in given.iter().enumerate() {
         match address.value.parse() {
             Ok(ip) => allocated.push((address.host.to_ascii_lowercase().into(), ip)),
@@ -236,6 +318,7 @@ fn allocated(
             )),
         }
     }
+    allocated.sort_by(|(a, _), (b, _)| a.cmp(b));
     allocated
 }
 

@@ -4,7 +4,7 @@
 use cluster::kinds;
 
 use super::{
-    Labels, Read, annotation,
+    Labels, Read, annotation, created,
     endpoint::{self, Endpoint},
     first_label,
     pod::{Tunnel, tunnel},
@@ -16,6 +16,8 @@ use crate::wellknown;
 pub struct WorkloadEntry {
     /// Where it is and what it says of itself; its labels are those of the object as well.
     pub endpoint: Endpoint,
+    /// When it was made; the older of two objects that claim one address has it.
+    pub created: Option<i64>,
     /// The name of what it is a replica of.
     pub workload_name: String,
     /// How it is reached.
@@ -36,6 +38,7 @@ pub fn read(entry: &kinds::WorkloadEntry) -> Read<Option<WorkloadEntry>> {
             .or_else(|| first_label(&endpoint.labels, &wellknown::WORKLOAD_NAME))
             .or(meta.name.as_deref());
         WorkloadEntry {
+            created: created(meta),
             workload_name: named.unwrap_or_default().to_owned(),
             tunnel: tunnel(&endpoint.labels, meta),
             endpoint,

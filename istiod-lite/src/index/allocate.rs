@@ -15,7 +15,10 @@ use std::{
 use ipnet::IpNet;
 
 use crate::{
-    facts::{NamespacedName, service_entry::ServiceEntry},
+    facts::{
+        NamespacedName,
+        service_entry::{ServiceEntry, addresses_of},
+    },
     translate::Ranges,
 };
 
@@ -103,7 +106,8 @@ impl Allocator {
     /// The addresses that an entry's hosts are to have: those that they have, as far as
     /// they may keep them, and new ones.
     pub(super) fn allocate(&mut self, name: &NamespacedName, entry: &ServiceEntry) -> Allocated {
-        let promised = self.promised.remove(name).unwrap_or_default();
+        let mut promised = self.promised.remove(name).unwrap_or_default();
+        promised.sort_unstable();
         for (_, address) in &promised {
             self.promised_addresses.remove(address);
         }
@@ -111,15 +115,10 @@ impl Allocator {
         for host in entry.hosts_to_address() {
             for family in 0..self.families.len() {
                 let range = self.families[family].range;
-                let within =
-                    |(of, address): &&(Arc<str>, IpAddr)| of == host && range.contains(address);
-                let held = entry
-                    .allocated
-                    .iter()
-                    .find(within)
-                    .map(|(_, address)| *address);
+                let within = |address: &IpAddr| range.contains(address);
+                let held = addresses_of(&entry.allocated, host).find(within);
                 let held = held.filter(|address| self.keeps(*address, name, host));
-                let promised = promised.iter().find(within).map(|(_, address)| *address);
+                let promised = addresses_of(&promised, host).find(within);
                 let promised = promised.filter(|address| self.is_free(*address));
                 match held.or(promised).or_else(|| self.next(family)) {
                     Some(address) => {
@@ -151,8 +150,7 @@ impl Allocator {
             .filter(|vip| vip.prefix_len() == vip.max_prefix_len());
         let of_user = single.map(|vip| (vip.addr(), claim(By::User, &Arc::from(""))));
         let of_us = entry.hosts_to_address().flat_map(|host| {
-            let own = entry.allocated.iter().filter(move |(of, _)| of == host);
-            own.map(move |(host, address)| (*address, claim(By::Us, host)))
+            addresses_of(&entry.allocated, host).map(move |address| (address, claim(By::Us, host)))
         });
         of_user
             .chain(of_us)

@@ -38,7 +38,7 @@ impl Index {
             Subject::Pod(name) => self.derive_pod(name),
             Subject::Slice(name) => self.derive_slice(name),
             Subject::Service(name) => self.derive_service(subject, name),
-            Subject::Entry(name) => self.derive_entry(subject, name),
+            Subject::Entry(name) => self.derive_entry(name),
             Subject::WorkloadEntry(name) => self.derive_workload_entry(name),
             Subject::Network(name) => self.derive_network(name),
             Subject::Policy(name) => self.derive_policy(name),
@@ -154,7 +154,7 @@ impl Index {
             served: self.served(&parent, &message.hostname, &facts.ports, &binding),
             resources: vec![service_resource(key, message)],
             conditions: bound.into_iter().collect(),
-            problems: self.shared_addresses(subject, "spec.clusterIPs", facts.vips.iter().copied()),
+            problems: self.shared_cluster_ips(subject, &facts.vips),
             gateways,
             ..Derived::default()
         })

@@ -14,7 +14,7 @@ mod traffic;
 mod virtuals;
 
 use super::{
-    Index, Subject,
+    Index, Subject, addresses,
     world::{Carried, Inhabitants, Standing},
 };
 use crate::{
@@ -274,6 +274,14 @@ impl Index {
             self.forget_deserted(&name.namespace);
             return;
         }
+        let [old, new] = [&before, &facts].map(|pod| {
+            let owner = pod.as_ref();
+            let owner = owner
+                .filter(|pod| pod.life == pod::Life::Live && pod.network == pod::PodNetwork::Own);
+            addresses::assigned(owner.map_or(&[], |pod| &pod.addresses))
+        });
+        let subject = Subject::Pod(name.clone());
+        self.world.addresses.replace(&subject, &old, &new);
         let accounts =
             [before.as_ref(), facts.as_ref()].map(|pod| pod.and_then(account_of_gateway));
         if accounts[0] != accounts[1] {
@@ -303,7 +311,7 @@ impl Index {
                 .insert(name.clone());
             here.pods.insert(name.name.clone(), facts);
         }
-        self.dirty.insert(Subject::Pod(name.clone()));
+        self.dirty.insert(subject);
         if labels[0] != labels[1] {
             let labels = labels.each_ref().map(Option::as_deref);
             self.mark_subsets_of(&name.namespace, &labels);
@@ -319,8 +327,11 @@ impl Index {
             .or_default();
         let before = here.services.get(&name.name).cloned();
         if before != facts {
-            let now = facts.as_ref().map_or(Vec::new(), |s| s.vips.clone());
-            let mut touched = BTreeSet::from([Subject::Service(name.clone())]);
+            let [old, new] = [&before, &facts]
+                .map(|service| addresses::assigned(service.as_ref().map_or(&[], |s| &s.vips)));
+            let subject = Subject::Service(name.clone());
+            self.world.addresses.replace(&subject, &old, &new);
+            let mut touched = BTreeSet::from([subject]);
             for service in before
                 .iter()
                 .chain(&facts)
@@ -348,9 +359,6 @@ impl Index {
             self.mark_claimants(std::iter::once(&hostname));
             self.mark_routes_for(&ParentKey::Service(name.clone()));
             self.mark_routes_to(name);
-            let vips =
-                |service: &Option<Service>| service.as_ref().map_or(Vec::new(), |s| s.vips.clone());
-            self.set_vips(&Subject::Service(name.clone()), &vips(&before), &now);
         }
         self.forget_deserted(&name.namespace);
     }

@@ -6,7 +6,7 @@
 //! others mean the one that is canonical: the Kubernetes service, or else the oldest
 //! entry that they may see.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{Index, Subject};
 use crate::{
@@ -27,13 +27,19 @@ impl Index {
         self.world.mesh_config.visibility(&labels)
     }
 
+    /// Whether clients of all namespaces see an entry.
+    pub(super) fn is_public(&self, name: &NamespacedName, entry: &ServiceEntry) -> bool {
+        entry.export_to.is_none() && self.visibility(&name.namespace) == Visibility::Public
+    }
+
     /// The hosts that an entry has, of those that it claims.
     pub(super) fn hosts_of<'a>(
         &'a self,
         name: &NamespacedName,
         entry: &'a ServiceEntry,
     ) -> impl Iterator<Item = &'a Arc<str>> {
-        let seen = self.visibility(&name.namespace) != Visibility::None;
+        let seen = self.visibility(&name.namespace) != Visibility::None
+            && !entry.export_to.as_ref().is_some_and(BTreeSet::is_empty);
         let name = name.clone();
         entry.hosts.iter().filter(move |host| {
             seen && self
@@ -54,7 +60,7 @@ impl Index {
         }
         let first = self
             .claimants(host)
-            .filter(|(other, _)| self.visibility(&other.namespace) == Visibility::Public)
+            .filter(|(other, entry)| self.is_public(other, entry))
             .min_by_key(|(other, entry)| (entry.created, *other));
         match first {
             Some((first, _)) if first == name => Canonical::Yes,
@@ -118,8 +124,11 @@ impl Index {
         let is_own = |object: &NamespacedName| *object.namespace == *namespace;
         let first = |wanted: &dyn Fn(&NamespacedName) -> bool| {
             self.claimants(host)
-                .filter(|(name, _)| wanted(name))
-                .min_by_key(|(name, entry)| (entry.created, *name))
+                .filter(|(name, entry)| wanted(name) && entry.is_exported_to(namespace))
+                .min_by_key(|(name, entry)| {
+                    let is_canonical = is_own(name) || entry.export_to.is_none();
+                    (!is_canonical, entry.created, *name)
+                })
                 .map(|(name, entry)| (&name.namespace, &entry.ports))
         };
         let own = || first(&|name| is_own(name) && self.visibility(namespace) != Visibility::None);
@@ -160,39 +169,6 @@ impl Index {
         {
             super::fold::mark_selected(&name.namespace, here, &entry.selector, touched);
         }
-    }
-
-    /// What is to be said of addresses that a service has in common with others: that
-    /// clients who are in neither's namespace reach only one of them.
-    pub(super) fn shared_addresses(
-        &self,
-        subject: &Subject,
-        field: &str,
-        addresses: impl Iterator<Item = IpAddr>,
-    ) -> Vec<Problem> {
-        let problem = |ip: IpAddr| {
-            let sharing = self.world.vips.get(&ip)?;
-            let services = sharing.iter().filter(|s| matches!(s, Subject::Service(_)));
-            let reached = services.chain(sharing).next()?;
-            let other = sharing.iter().find(|other| {
-                let concerns =
-                    matches!(other, Subject::Service(_)) || matches!(subject, Subject::Service(_));
-                *other != subject && concerns
-            })?;
-            let reached = if reached == subject {
-                "this one".to_owned()
-            } else {
-                reached.object()?.to_string()
-            };
-            Some(Problem::new(
-                field,
-                format!(
-                    "{ip} is also an address of {}; clients in neither's namespace reach {reached}",
-                    other.object()?
-                ),
-            ))
-        };
-        addresses.filter_map(problem).collect()
     }
 }
 

@@ -3,14 +3,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    net::IpAddr,
     sync::Arc,
 };
 
 use cluster::{Kind, Object, ObjectKey, kinds};
 
 use super::{
-    Subject,
+    addresses::Addresses,
     selection::{ByLabels, BySelector},
 };
 use crate::{
@@ -84,8 +83,8 @@ pub(super) struct World {
     pub(super) rules_by_host: HashMap<Host, BTreeSet<NamespacedName>>,
     /// WasmPlugins by what they are for.
     pub(super) plugins_by_target: HashMap<Target, BTreeSet<NamespacedName>>,
-    /// Kubernetes services and ServiceEntries by each of their single addresses.
-    pub(super) vips: HashMap<IpAddr, BTreeSet<Subject>>,
+    /// Who claims which address.
+    pub(super) addresses: Addresses,
 }
 
 /// A namespace, and the objects in it. It may hold objects before it is known itself.

@@ -11,7 +11,7 @@ use crate::facts::{
     mesh_config::Visibility,
     namespace::Namespace,
     service::{Distribution, Membership, Said, Service},
-    service_entry::{Resolution, ServiceEntry},
+    service_entry::{Resolution, ServiceEntry, addresses_of},
     waypoint::IngressUse,
 };
 
@@ -63,8 +63,10 @@ pub struct Host<'a> {
     pub entry: &'a ServiceEntry,
     /// Whether clients without a service of that name in their own namespace mean this one.
     pub canonical: Canonical,
-    /// Who sees it.
+    /// Who sees it, by the mesh configuration.
     pub visibility: Visibility,
+    /// The entry's addresses, without those that belong to another namespace.
+    pub vips: &'a [IpNet],
 }
 
 /// Whether a service is the one that is meant where a client's own namespace has none of its name.
@@ -83,7 +85,12 @@ pub fn host(host: Host<'_>, input: Input<'_>) -> wire::Service {
         entry,
         canonical,
         visibility,
+        vips,
     } = host;
+    let exported = entry.export_to.iter().flatten();
+    let export_to: Vec<String> = exported.cloned().collect();
+    // Proxies that do not know `service_entry` can still hide an entry from other namespaces.
+    let is_private = visibility == Visibility::Namespace || export_to == [&*input.name.namespace];
     let load_balancing = match entry.resolution {
         Resolution::Passthrough => Some(wire::LoadBalancing {
             mode: Mode::Passthrough.into(),
@@ -97,17 +104,22 @@ pub fn host(host: Host<'_>, input: Input<'_>) -> wire::Service {
     };
     wire::Service {
         hostname: host.to_owned(),
-        addresses: addresses(host, entry, input.network),
+        addresses: addresses(host, entry, vips, input.network),
         ports: ports::of_service(&entry.ports),
         subject_alt_names: entry.subject_alt_names.clone(),
         load_balancing,
         ip_families: wire::IpFamilies::Automatic.into(),
         canonical: canonical == Canonical::Yes,
-        visibility: match visibility {
-            Visibility::Namespace => wire::service::Visibility::Namespace,
-            Visibility::Public | Visibility::None => wire::service::Visibility::Public,
+        visibility: if is_private {
+            wire::service::Visibility::Namespace
+        } else {
+            wire::service::Visibility::Public
         }
         .into(),
+        service_entry: Some(wire::service::ServiceEntry {
+            created: entry.created.unwrap_or_default(),
+            export_to,
+        }),
         ..common(input, entry.ingress)
     }
 }
@@ -127,15 +139,17 @@ fn common(input: Input<'_>, ingress: Option<IngressUse>) -> wire::Service {
 }
 
 /// The addresses that the entry names, or else those that this host was given.
-fn addresses(host: &str, entry: &ServiceEntry, network: &str) -> Vec<wire::NetworkAddress> {
-    if !entry.vips.is_empty() {
-        return entry.vips.iter().map(|vip| range(network, *vip)).collect();
+fn addresses(
+    host: &str,
+    entry: &ServiceEntry,
+    vips: &[IpNet],
+    network: &str,
+) -> Vec<wire::NetworkAddress> {
+    if !entry.needs_address(host) {
+        return vips.iter().map(|vip| range(network, *vip)).collect();
     }
-    if !entry.hosts_to_address().any(|wanted| **wanted == *host) {
-        return Vec::new();
-    }
-    let given = entry.allocated.iter().filter(|(of, _)| **of == *host);
-    given.map(|(_, ip)| network_address(network, *ip)).collect()
+    let given = addresses_of(&entry.allocated, host);
+    given.map(|ip| network_address(network, ip)).collect()
 }
 
 /// Only what is more than one address has a length.

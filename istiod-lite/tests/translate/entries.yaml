@@ -118,7 +118,12 @@ spec:
 apiVersion: v1
 kind: Service
 metadata: {name: same-address, namespace: elsewhere}
-spec: {clusterIP: 10.96.0.77, ports: [{port: 80}]}
+spec: {clusterIP: 10.96.0.78, ports: [{port: 80}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: same-address, namespace: third}
+spec: {clusterIP: 10.96.0.78, ports: [{port: 80}]}
 ---
 apiVersion: networking.istio.io/v1
 kind: WorkloadEntry

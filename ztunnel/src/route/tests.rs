@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 
+mod declared;
 mod gateway;
 mod inbound;
 mod needs;
@@ -607,27 +608,6 @@ fn identities_of_the_service_may_answer_too() {
     });
     let expected = "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server+extra (server) for cart";
     check(&mesh, "10.96.0.2:80", expected);
-}
-
-#[test]
-fn an_address_that_is_a_pods_and_a_services_skips_the_services_waypoint_only() {
-    let both = Service {
-        waypoint: at_host(WAYPOINT),
-        ..service(SERVICE, "10.0.0.2", &[(80, 8080)])
-    };
-    let mesh = Mesh::of([server()]).with(both.clone()).with_waypoint();
-    let expected = "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server (server) for cart";
-    check(&mesh, "10.0.0.2:80", expected);
-    let lone = Workload {
-        services: [].into(),
-        ..server()
-    };
-    let mesh = Mesh::of([lone]).with(both).with_waypoint();
-    let route = line(&routed(&mesh, &client(), "10.0.0.2:80"));
-    assert!(
-        route.starts_with("refused: service shop/cart"),
-        "never plaintext instead: {route}"
-    );
 }
 
 #[test]

@@ -82,6 +82,8 @@ impl Reply {
             | Refusal::UnknownHop { .. }
             | Refusal::NoHopEndpoint { .. }
             | Refusal::NoAddress(_)
+            | Refusal::EndpointLoop(_)
+            | Refusal::UnknownOwner { .. }
             | Refusal::NoHost { .. } => Self::HostUnreachable,
         }
     }

@@ -7,7 +7,8 @@ use proto::workload as wire;
 use super::{ConvertError, Fault, gateway, ip, known, ports, required};
 use crate::address::{NetworkAddress, NetworkCidr};
 use crate::service::{
-    HealthPolicy, IpFamilies, LoadBalancer, Mode, Scope, Service, Visibility, WeightedWaypoint,
+    Entry, HealthPolicy, IpFamilies, LoadBalancer, Mode, Scope, Service, Visibility,
+    WeightedWaypoint,
 };
 
 /// Converts a service.
@@ -62,6 +63,12 @@ fn convert(wire: wire::Service) -> Result<Service, Fault> {
             Ok(wire::service::Visibility::Namespace) => Visibility::Namespace,
             Ok(wire::service::Visibility::Public) | Err(_) => Visibility::Public,
         },
+        entry: wire.service_entry.map(|entry| {
+            Box::new(Entry {
+                created: entry.created,
+                export_to: entry.export_to,
+            })
+        }),
         name: wire.name.into(),
         namespace: wire.namespace.into(),
         hostname: wire.hostname.into(),

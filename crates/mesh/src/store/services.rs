@@ -131,19 +131,21 @@ impl Services {
             .map_or(&[], |host| &host.endpoints)
     }
 
-    /// The service that a client of a namespace means by a virtual address.
-    pub(super) fn by_vip(
+    /// The service that has exactly this address, for a client of a namespace. A Kubernetes Service comes first.
+    pub(super) fn by_address(
         &self,
         network: &str,
         address: IpAddr,
         client_namespace: Option<&str>,
     ) -> Option<&Arc<Service>> {
-        let sharing = self.vips.get(network).and_then(|vips| vips.get(&address));
-        let exact = sharing.and_then(|sharing| preferred(sharing.iter(), client_namespace));
-        exact.or_else(|| self.by_range(network, address, client_namespace))
+        let sharing = self.vips.get(network)?.get(&address)?;
+        let kubernetes = sharing.iter().filter(|service| service.is_kubernetes());
+        preferred(kubernetes, client_namespace)
+            .or_else(|| preferred(sharing.iter(), client_namespace))
     }
 
-    fn by_range(
+    /// The service whose range holds an address: the client's own, then the narrowest.
+    pub(super) fn by_range(
         &self,
         network: &str,
         address: IpAddr,
@@ -159,6 +161,7 @@ impl Services {
                 Reverse((
                     is_of(service, client_namespace),
                     cidr.prefix_len(),
+                    Reverse(created(service)),
                     service.canonical,
                 ))
             })
@@ -171,7 +174,12 @@ impl Services {
         hostname: &str,
         client_namespace: Option<&str>,
     ) -> Option<&Arc<Service>> {
-        preferred(self.of_host(hostname), client_namespace)
+        self.of_host(hostname)
+            .filter(|service| service.is_visible_to(client_namespace))
+            .min_by_key(|service| {
+                let own = is_of(service, client_namespace);
+                (!own, !service.canonical, created(service))
+            })
     }
 
     /// All services of a host name, ordered by namespace.
@@ -237,14 +245,21 @@ impl Services {
     }
 }
 
-/// Of the visible ones: the client's own, else a canonical one, else the first by name.
+/// Of the visible ones: the client's own, else the oldest, else a canonical one, else the first by name.
 fn preferred<'a>(
     services: impl Iterator<Item = &'a Arc<Service>>,
     client_namespace: Option<&str>,
 ) -> Option<&'a Arc<Service>> {
     services
         .filter(|service| service.is_visible_to(client_namespace))
-        .min_by_key(|service| Reverse((is_of(service, client_namespace), service.canonical)))
+        .min_by_key(|service| {
+            let own = is_of(service, client_namespace);
+            (!own, created(service), !service.canonical)
+        })
+}
+
+fn created(service: &Service) -> i64 {
+    service.entry.as_ref().map_or(0, |entry| entry.created)
 }
 
 fn is_of(service: &Service, namespace: Option<&str>) -> bool {

@@ -135,12 +135,15 @@ impl Workloads {
         matches!(self.local, Local::Node(_))
     }
 
-    /// The workload that an address belongs to. Of several, pods come first, then those that speak HBONE.
+    /// The workload that an address belongs to. Of several, pods come first, then WorkloadEntries before the endpoints
+    /// of ServiceEntries, then those that speak HBONE.
     pub(super) fn by_address(&self, network: &str, address: IpAddr) -> Option<&Arc<Workload>> {
         let sharing = self.by_address.get(network)?.get(&address)?;
         sharing.as_slice().iter().min_by_key(|workload| {
             (
                 !workload.uid.contains("//Pod/"),
+                workload.is_declared(),
+                workload.uid.contains("/ServiceEntry/"),
                 workload.protocol != TunnelProtocol::Hbone,
             )
         })

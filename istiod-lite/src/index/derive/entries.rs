@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What ServiceEntries and WorkloadEntries come to.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use proto::workload as wire;
 
-use super::{Derived, Index, Inhabitants, Subject, networks, service_resource};
+use super::{Derived, Index, Inhabitants, networks, service_resource};
 use crate::{
     facts::{
-        Labels, NamespacedName, endpoint::Endpoint, mesh_config::Visibility,
+        Labels, NamespacedName, Problem, endpoint::Endpoint, mesh_config::Visibility,
         service_entry::ServiceEntry, waypoint::Choice,
     },
     status,
@@ -23,11 +23,13 @@ use crate::{
 
 impl Index {
     /// A service for each host that the entry has, and the workloads that are written into it.
-    pub(super) fn derive_entry(&self, subject: &Subject, name: &NamespacedName) -> Option<Derived> {
+    pub(super) fn derive_entry(&self, name: &NamespacedName) -> Option<Derived> {
         let here = self.world.inhabitants(&name.namespace)?;
         let entry = here.entries.get(&name.name)?;
         let visibility = self.visibility(&name.namespace);
-        if visibility == Visibility::None {
+        if visibility == Visibility::None
+            || entry.export_to.as_ref().is_some_and(BTreeSet::is_empty)
+        {
             return None;
         }
         let mut derived = Derived::default();
@@ -41,6 +43,7 @@ impl Index {
         let parent = ParentKey::Entry(name.clone());
         let hosts: Vec<&Arc<str>> = self.hosts_of(name, entry).collect();
         let elsewhere = self.entry_accounts_elsewhere(&name.namespace, here, entry);
+        let granted = self.granted(name, entry);
         for host in &hosts {
             let mut message = service::host(
                 Host {
@@ -48,6 +51,7 @@ impl Index {
                     entry,
                     canonical: self.canonical(name, host),
                     visibility,
+                    vips: &granted.vips,
                 },
                 input,
             );
@@ -94,18 +98,20 @@ impl Index {
         let ruled = self.world.mesh_config.visibility.is_some();
         let applied = status::visibility_applied(visibility).filter(|_| ruled);
         derived.conditions = bound.into_iter().chain(missing).chain(applied).collect();
-        let single = entry
-            .vips
-            .iter()
-            .filter(|vip| vip.prefix_len() == vip.max_prefix_len());
-        let single = single.map(ipnet::IpNet::addr);
-        derived.problems = self.shared_addresses(subject, "spec.addresses", single);
+        derived
+            .conditions
+            .extend(status::address_conflict(&granted.conflicts));
+        let conflicts = granted.conflicts.iter();
+        derived.problems = conflicts
+            .map(|why| Problem::new("spec.addresses", why))
+            .collect();
         let unreachable = entry
             .endpoints
             .iter()
             .filter_map(|endpoint| self.unreachable("spec.endpoints.network", endpoint));
         derived.problems.extend(unreachable);
-        let lost = entry.hosts.iter().filter(|host| !hosts.contains(host));
+        let kept: BTreeSet<_> = hosts.into_iter().collect();
+        let lost = entry.hosts.iter().filter(|host| !kept.contains(host));
         derived
             .problems
             .extend(lost.map(|host| self.lost(name, host)));
@@ -173,13 +179,20 @@ impl Index {
             waypoint,
             application_tunnel: instance.and_then(|known| known.binding()),
         };
-        let message = self.with_network_gateway(workload::endpoint(&self.mesh, input));
+        let mut message = self.with_network_gateway(workload::endpoint(&self.mesh, input));
+        let lost = self.lost_address(name, endpoint);
+        if lost.is_some() {
+            // It stays an endpoint of its services, but no proxy finds it by this address.
+            message.set_network_mode(wire::NetworkMode::HostNetwork);
+        }
+        let conflict = status::address_conflict(lost.as_slice());
         Some(Derived {
             resources: vec![self.workload_resource(message)],
-            conditions: bound.into_iter().collect(),
+            conditions: bound.into_iter().chain(conflict).collect(),
             problems: self
                 .unreachable("spec.network", endpoint)
                 .into_iter()
+                .chain(lost.map(|why| Problem::new("spec.address", why)))
                 .collect(),
             gateways,
             ..Derived::default()

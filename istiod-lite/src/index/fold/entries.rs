@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! ServiceEntries, WorkloadEntries and the mesh's configuration into the facts.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{Index, Subject};
 use crate::{
@@ -9,6 +9,7 @@ use crate::{
         NamespacedName, mesh_config::MeshConfig, service_entry::ServiceEntry,
         workload_entry::WorkloadEntry,
     },
+    index::addresses::{Claim, Rank},
     translate::route::ParentKey,
 };
 
@@ -48,8 +49,11 @@ impl Index {
                 allocator.release(name, before);
             }
         }
-        let (old, new) = (vips(before.as_ref()), vips(facts.as_ref()));
+        let (old, new) = (claims(before.as_ref()), claims(facts.as_ref()));
+        let subject = Subject::Entry(name.clone());
+        self.world.addresses.replace(&subject, &old, &new);
         if let Some(facts) = facts {
+            self.world.addresses.reconsider(&facts);
             self.mark_entry(name, &facts, &mut touched);
             claimed.extend(facts.hosts.iter().cloned());
             for host in &facts.hosts {
@@ -69,7 +73,6 @@ impl Index {
         self.unallocated.extend(unallocated);
         self.mark_claimants(claimed.iter());
         self.mark_routes_for(&ParentKey::Entry(name.clone()));
-        self.set_vips(&Subject::Entry(name.clone()), &old, &new);
         self.forget_deserted(&name.namespace);
     }
 
@@ -88,7 +91,15 @@ impl Index {
         let labels = labels.map(|entry| entry.map(|entry| entry.endpoint.labels.clone()));
         let mut selected_by = Vec::new();
         if before != facts {
-            self.dirty.insert(Subject::WorkloadEntry(name.clone()));
+            let subject = Subject::WorkloadEntry(name.clone());
+            let [old, new] = [&before, &facts].map(|entry| {
+                let entry = entry.as_ref()?;
+                Some((entry.endpoint.ip()?.into(), Rank::Declared(entry.created)))
+            });
+            // In two steps, so that the other claimants also hear of a new network.
+            self.world.addresses.replace(&subject, old.as_slice(), &[]);
+            self.world.addresses.replace(&subject, &[], new.as_slice());
+            self.dirty.insert(subject);
             // Services name the identities of those on other networks.
             let named = before.iter().chain(&facts);
             let named = named.filter(|facts| facts.endpoint.network.is_some());
@@ -138,9 +149,12 @@ impl Index {
 
     /// Marks all that depends on who sees the ServiceEntries of a namespace.
     pub(super) fn mark_entries_of(&mut self, namespace: &str) {
-        let Some(here) = self.world.inhabitants(namespace) else {
+        let Some(here) = self.world.namespaces.get(namespace) else {
             return;
         };
+        for entry in here.entries.values() {
+            self.world.addresses.reconsider(entry);
+        }
         let hosts = here
             .entries
             .values()
@@ -152,33 +166,11 @@ impl Index {
         self.mark_claimants(hosts.iter());
         self.mark_routes_into(namespace);
     }
-
-    /// Notes the single addresses of a service, and marks those that have one in common with it.
-    pub(super) fn set_vips(&mut self, subject: &Subject, before: &[IpAddr], now: &[IpAddr]) {
-        if before == now {
-            return;
-        }
-        for ip in before {
-            if let Some(sharing) = self.world.vips.get_mut(ip) {
-                sharing.remove(subject);
-                self.dirty.extend(sharing.iter().cloned());
-                if sharing.is_empty() {
-                    self.world.vips.remove(ip);
-                }
-            }
-        }
-        for ip in now {
-            let sharing = self.world.vips.entry(*ip).or_default();
-            self.dirty.extend(sharing.iter().cloned());
-            sharing.insert(subject.clone());
-        }
-    }
 }
 
-fn vips(entry: Option<&ServiceEntry>) -> Vec<IpAddr> {
-    let vips = entry.map(|entry| entry.vips.as_slice()).unwrap_or_default();
-    let single = vips
-        .iter()
-        .filter(|vip| vip.prefix_len() == vip.max_prefix_len());
-    single.map(ipnet::IpNet::addr).collect()
+fn claims(entry: Option<&ServiceEntry>) -> Vec<Claim> {
+    entry.map_or_else(Vec::new, |entry| {
+        let rank = Rank::Declared(entry.created);
+        entry.vips.iter().map(|vip| (*vip, rank)).collect()
+    })
 }

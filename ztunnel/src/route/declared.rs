@@ -1,0 +1,78 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Endpoints that a user declared at an address that Kubernetes assigned.
+//!
+//! An EndpointSlice, WorkloadEntry or ServiceEntry can name the address of a mesh pod or a cluster IP, or a host name that
+//! resolves to one. The connection then takes the route of a client that dials that address, with its tunnel and waypoint.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hbone::wire::Authority;
+use mesh::{Found, Service, Store, Workload};
+use rand::Rng;
+
+use super::{Outbound, Refusal, Route, canonical, to_destination};
+
+/// The longest useful chain is a host name, a cluster IP, a hand-written slice and a pod.
+const MAX_STEPS: usize = 3;
+
+/// The address that a route connects to, if it is that of a declared endpoint.
+pub fn declared_address(route: &Route) -> Option<SocketAddr> {
+    declared(route).map(|(address, ..)| address)
+}
+
+fn declared(route: &Route) -> Option<(SocketAddr, &Arc<Workload>, &Option<Arc<Service>>)> {
+    match route {
+        Route::Direct {
+            destination: address,
+            workload,
+            service,
+        }
+        | Route::Hbone {
+            authority: Authority::Addr(address),
+            workload,
+            service,
+            ..
+        } if workload.is_declared() => Some((canonical(*address), workload, service)),
+        _ => None,
+    }
+}
+
+/// Replaces a route to a declared endpoint by the route to the mesh pod or Service that has its address.
+pub fn follow(
+    store: &Store,
+    connection: &Outbound<'_>,
+    mut route: Route,
+    rng: &mut impl Rng,
+) -> Route {
+    let mut steps = 0;
+    while let Some((destination, endpoint, service)) = declared(&route)
+        && let Some(owner) = store.assigned(connection.network, destination.ip())
+    {
+        let (uid, meant) = (endpoint.uid.clone(), service.clone());
+        steps += 1;
+        if steps > MAX_STEPS {
+            return Route::Refused {
+                reason: Refusal::EndpointLoop(destination),
+                service: meant,
+            };
+        }
+        let direct = Outbound {
+            destination,
+            ..*connection
+        };
+        route = to_destination(store, &direct, rng);
+        if let Found::Workload(_) = owner {
+            if let Route::Hbone {
+                workload, service, ..
+            } = &mut route
+            {
+                // Retries and failure counts know an endpoint by the uid under which it was picked.
+                Arc::make_mut(workload).uid = uid;
+                *service = meant;
+            }
+            break;
+        }
+    }
+    route
+}
