@@ -70,6 +70,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         hbone: config.hbone.clone(),
         limits: config.limits,
         drain_idle_timeout: config.drain_idle_timeout,
+        upgrades: config.upgrades.clone(),
         draining: draining.clone(),
     }));
 

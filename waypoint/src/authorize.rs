@@ -8,7 +8,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
-use http::{HeaderMap, request};
+use http::{HeaderMap, HeaderName, request};
 use mesh::{Connection, NamespacedHostname, PolicySet, Store, Workload};
 use mesh::{Decision as Passage, DenyReason};
 use spiffe::SpiffeId;
@@ -20,7 +20,7 @@ use crate::route;
 use crate::settings::Settings;
 use crate::state::Known;
 use crate::telemetry::Telemetry;
-use crate::token::{self, Accepted, BadToken};
+use crate::token::{self, Accepted, BadToken, TokenRule};
 
 /// What policies look at of a connection.
 #[derive(Debug, Clone)]
@@ -129,8 +129,17 @@ impl Rules {
         head: &mut request::Parts,
         now: i64,
     ) -> Result<Option<Accepted>, BadToken> {
+        token::authenticate(self.tokens(), head, now)
+    }
+
+    fn tokens(&self) -> impl Iterator<Item = &TokenRule> + Clone {
         let own = self.service.iter().flat_map(|service| service.tokens());
-        token::authenticate(self.settings.tokens.iter().chain(own), head, now)
+        self.settings.tokens.iter().chain(own)
+    }
+
+    /// The headers that only a verified token may fill.
+    pub fn claim_headers(&self) -> impl Iterator<Item = &HeaderName> {
+        self.tokens().flat_map(TokenRule::output_headers)
     }
 
     /// Whether there is anything to decide by.

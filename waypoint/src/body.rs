@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use http::HeaderName;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Empty, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -16,6 +17,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use crate::exchange::Exchange;
 use crate::failure::Failure;
+use crate::hygiene;
 use crate::messages::{Messages, Received};
 use crate::pool::Lease;
 
@@ -65,6 +67,8 @@ pub struct Upward {
     copies: Vec<mpsc::Sender<Frame<Bytes>>>,
     /// What was read before it could be sent.
     ahead: Option<Ahead>,
+    /// Names that the client may not use in trailers.
+    verified: Vec<HeaderName>,
 }
 
 struct Ahead {
@@ -82,6 +86,14 @@ impl Upward {
             awaited: None,
             copies: Vec::new(),
             ahead: None,
+            verified: Vec::new(),
+        }
+    }
+
+    /// Drops trailers with these names, which are those of headers from a token or an authorizer.
+    pub fn forbid_trailers<'n>(&mut self, names: impl Iterator<Item = &'n HeaderName>) {
+        if !self.is_over() {
+            self.verified.extend(names.cloned());
         }
     }
 
@@ -178,7 +190,12 @@ impl Body for Upward {
             }
             this.awaited = None;
         }
-        let frame = ready!(this.poll_next(cx));
+        let mut frame = ready!(this.poll_next(cx));
+        if let Some(Ok(frame)) = &mut frame
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            hygiene::sanitize_trailers(trailers, &this.verified);
+        }
         if let Some(Err(error)) = &frame {
             this.count.break_off(of_client(error));
         }

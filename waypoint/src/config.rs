@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::HeaderValue;
 use identity::RootSource;
 use ops::logging::{Format, LogConfig};
 use ops::program;
@@ -39,6 +40,8 @@ pub struct Config {
     pub limits: Limits,
     pub drain_deadline: Duration,
     pub drain_idle_timeout: Duration,
+    /// The protocols that a request may upgrade to.
+    pub upgrades: Vec<HeaderValue>,
     pub workers: usize,
     pub log: LogConfig,
     pub ports: Ports,
@@ -106,6 +109,7 @@ impl Config {
         };
         let drain_deadline = drain_deadline(&mut reader);
         let drain_idle_timeout = reader.duration("DRAIN_IDLE_TIMEOUT");
+        let upgrades = upgrades(&mut reader);
         let workers = workers(&mut reader, sources.cpus);
         let log = log(&mut reader);
         let effective = reader.finish()?;
@@ -119,6 +123,7 @@ impl Config {
             limits,
             drain_deadline,
             drain_idle_timeout,
+            upgrades,
             workers,
             log,
             ports: Ports {
@@ -234,6 +239,28 @@ fn drain_deadline(reader: &mut Reader<'_>) -> Duration {
     let explicit = reader.optional_duration("CONNECTION_TERMINATION_DEADLINE");
     let grace: Option<u64> = reader.optional_number("TERMINATION_GRACE_PERIOD_SECONDS");
     ops::shutdown::drain_deadline(explicit, grace.map(Duration::from_secs))
+}
+
+/// `websocket` is returned in lower case, other names as they are written.
+fn upgrades(reader: &mut Reader<'_>) -> Vec<HeaderValue> {
+    let list = reader.text_with_default("HTTP_UPGRADES");
+    let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._+/".contains(&byte);
+    let mut protocols = Vec::new();
+    for name in list
+        .split(',')
+        .map(str::trim)
+        .filter(|name| !name.is_empty())
+    {
+        if name.eq_ignore_ascii_case("websocket") {
+            protocols.push(HeaderValue::from_static("websocket"));
+        } else if name.bytes().all(is_of_name) && !name.eq_ignore_ascii_case("h2c") {
+            protocols.extend(HeaderValue::from_str(name));
+        } else {
+            let reason = format!("{name:?} is not a protocol that can be upgraded to");
+            reader.mistake("HTTP_UPGRADES", &reason);
+        }
+    }
+    protocols
 }
 
 fn workers(reader: &mut Reader<'_>, cpus: usize) -> usize {

@@ -128,6 +128,7 @@ impl Framing {
             None => {
                 if self.part.len() > self.longest_head {
                     self.lose();
+                    verdict(Err(Malformed::HeadersTooLarge));
                 }
                 bytes.len()
             }
@@ -135,10 +136,10 @@ impl Framing {
     }
 
     fn judge(&mut self, head: &[u8], verdict: &mut impl FnMut(Verdict)) {
-        // However it came: the library takes no longer one either.
+        // The library's limit is on its buffer, which may grow past it.
         if head.len() > self.longest_head {
             self.lose();
-            return;
+            return verdict(Err(Malformed::HeadersTooLarge));
         }
         let body = judge(head);
         self.state = match body {

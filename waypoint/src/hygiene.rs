@@ -67,6 +67,12 @@ pub enum Malformed {
     /// Other than `100-continue`.
     #[error("the expectation is not known")]
     Expectation,
+    /// Some servers read `delete` as `DELETE`, which a policy does not.
+    #[error("the method is not in upper case")]
+    MethodCase,
+    /// The request line and headers exceed the limit.
+    #[error("the request's headers are too large")]
+    HeadersTooLarge,
 }
 
 impl Malformed {
@@ -77,7 +83,9 @@ impl Malformed {
             Self::Connect => StatusCode::NOT_FOUND,
             Self::Coding => StatusCode::NOT_IMPLEMENTED,
             Self::Expectation => StatusCode::EXPECTATION_FAILED,
-            Self::NoHost
+            Self::HeadersTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            Self::MethodCase
+            | Self::NoHost
             | Self::SeveralHosts
             | Self::BadHost
             | Self::Target
@@ -93,7 +101,12 @@ impl Malformed {
     pub fn ends_the_connection(self) -> bool {
         matches!(
             self,
-            Self::Lengths | Self::Line | Self::Fold | Self::Beginning | Self::Coding
+            Self::Lengths
+                | Self::Line
+                | Self::Fold
+                | Self::Beginning
+                | Self::Coding
+                | Self::HeadersTooLarge
         )
     }
 
@@ -118,6 +131,13 @@ pub fn read<'r>(
 ) -> Result<Target<'r>, Malformed> {
     if version < Version::HTTP_11 {
         return Err(Malformed::Old);
+    }
+    if method
+        .as_str()
+        .bytes()
+        .any(|byte| byte.is_ascii_lowercase())
+    {
+        return Err(Malformed::MethodCase);
     }
     if *method == Method::CONNECT && uri.path_and_query().is_none() {
         return Err(Malformed::Connect);
@@ -209,7 +229,13 @@ fn check_framing(headers: &HeaderMap) -> Result<(), Malformed> {
     if expected.any(|value| !value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
         return Err(Malformed::Expectation);
     }
-    const FRAMING: [&[u8]; 4] = [b"content-length", b"host", b"cookie", b"authorization"];
+    const FRAMING: [&[u8]; 5] = [
+        b"content-length",
+        b"host",
+        b"cookie",
+        b"authorization",
+        b"x-forwarded-for",
+    ];
     let takes_framing = |token: &[u8]| FRAMING.iter().any(|name| name.eq_ignore_ascii_case(token));
     match connection_tokens(headers).any(takes_framing) {
         true => Err(Malformed::Connection),
@@ -266,6 +292,40 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
     if trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    }
+}
+
+/// The client's identity, as its tunnel proved it. Only the waypoint writes this header.
+pub const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
+
+/// Whether servers in the CGI tradition (WSGI, PHP, Rack) read two names as one: they map both `-` and `_` to `_`.
+pub fn is_same_name(one: &HeaderName, other: &HeaderName) -> bool {
+    let (one, other) = (one.as_str(), other.as_str());
+    let dashed = |byte| if byte == b'_' { b'-' } else { byte };
+    one.len() == other.len() && one.bytes().map(dashed).eq(other.bytes().map(dashed))
+}
+
+/// Removes a header under each name for which [`is_same_name`] holds.
+pub fn remove_header(headers: &mut HeaderMap, name: &HeaderName) {
+    let found = headers.keys().filter(|key| is_same_name(key, name));
+    for key in found.cloned().collect::<Vec<_>>() {
+        headers.remove(key);
+    }
+}
+
+/// Removes the request trailers that a server could take for headers that the waypoint vouches for: those about the
+/// client and the target, and the `verified` ones of tokens and authorizers.
+pub fn sanitize_trailers(trailers: &mut HeaderMap, verified: &[HeaderName]) {
+    let always = [
+        CLIENT_CERT,
+        HeaderName::from_static("x-forwarded-for"),
+        HeaderName::from_static("x-forwarded-proto"),
+        header::AUTHORIZATION,
+        header::COOKIE,
+        header::HOST,
+    ];
+    for name in always.iter().chain(verified) {
+        remove_header(trailers, name);
     }
 }
 

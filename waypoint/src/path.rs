@@ -11,7 +11,7 @@ use std::borrow::Cow;
 pub enum Normalization {
     /// The path stays as it came.
     None,
-    /// Dot segments removed, backslashes made slashes.
+    /// Unreserved characters decoded, dot segments removed, backslashes made slashes.
     #[default]
     Base,
     /// As [`Self::Base`], and several slashes in a row made one.
@@ -58,11 +58,11 @@ pub fn normalize(path: &str, mode: Normalization) -> Result<Cow<'_, str>, BadPat
     if mode == Normalization::None || is_normal(path, mode) {
         return Ok(Cow::Borrowed(path));
     }
-    let mut slashed = path.replace('\\', "/");
-    if mode == Normalization::DecodeAndMergeSlashes {
-        slashed = decode_slashes(&slashed);
-    }
-    let mut normal = remove_dots(&slashed);
+    let decodes_slashes = mode == Normalization::DecodeAndMergeSlashes;
+    let decoded = decode(path, |byte| {
+        is_unreserved(byte) || decodes_slashes && is_slash(byte)
+    });
+    let mut normal = remove_dots(&decoded.replace('\\', "/"));
     if mode != Normalization::Base {
         // Behind the dots, as Istio's proxies do: "/a//../b" is "/a/b".
         let mut after_slash = false;
@@ -72,22 +72,20 @@ pub fn normalize(path: &str, mode: Normalization) -> Result<Cow<'_, str>, BadPat
             !again
         });
     }
-    Ok(Cow::Owned(normal))
+    Ok(match normal == path {
+        true => Cow::Borrowed(path),
+        false => Cow::Owned(normal),
+    })
 }
 
 /// Nothing to do, as for nearly every path.
 fn is_normal(path: &str, mode: Normalization) -> bool {
-    let bytes = path.as_bytes();
     let mut after_slash = false;
-    for (at, byte) in bytes.iter().enumerate() {
+    for byte in path.as_bytes() {
         match byte {
-            b'\\' => return false,
+            b'\\' | b'%' => return false,
             // A segment that begins with a dot is looked at properly.
             b'.' if after_slash => return false,
-            b'%' if after_slash && is_dot(&bytes[at..]).is_some() => return false,
-            b'%' if mode == Normalization::DecodeAndMergeSlashes && slash_at(&bytes[at..]) => {
-                return false;
-            }
             b'/' if after_slash && mode != Normalization::Base => return false,
             _ => {}
         }
@@ -96,48 +94,48 @@ fn is_normal(path: &str, mode: Normalization) -> bool {
     true
 }
 
-/// Whether `%2F` or `%5C` stands here.
-fn slash_at(bytes: &[u8]) -> bool {
-    matches!(
-        bytes,
-        [b'%', b'2', b'f' | b'F', ..] | [b'%', b'5', b'c' | b'C', ..]
-    )
+/// RFC 3986 §2.3: these mean the same whether or not they are percent-encoded.
+pub(crate) fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
 }
 
-fn decode_slashes(path: &str) -> String {
-    let mut decoded = String::with_capacity(path.len());
-    let mut rest = path;
-    while let Some(at) = rest.find('%') {
-        decoded.push_str(&rest[..at]);
-        if slash_at(&rest.as_bytes()[at..]) {
-            decoded.push('/');
-            rest = &rest[at + 3..];
-        } else {
-            decoded.push('%');
-            rest = &rest[at + 1..];
+pub(crate) fn is_slash(byte: u8) -> bool {
+    matches!(byte, b'/' | b'\\')
+}
+
+/// The byte that a `%HH` at the start of `bytes` encodes.
+fn escape(bytes: &[u8]) -> Option<u8> {
+    let [b'%', high, low, ..] = bytes else {
+        return None;
+    };
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    u8::try_from(digit(high)? << 4 | digit(low)?).ok()
+}
+
+/// Decodes the escapes of the `wanted` bytes, once. A stray `%` that would form a new escape with decoded digits
+/// (`%%36%31`) becomes `%25`, as in Envoy, so that the server does not decode a second time.
+pub(crate) fn decode(path: &str, wanted: impl Fn(u8) -> bool) -> String {
+    let next = |bytes: &[u8]| match escape(bytes).filter(|byte| wanted(*byte)) {
+        Some(byte) => Some((byte, 3)),
+        None => Some((*bytes.first()?, 1)),
+    };
+    let digit = |bytes: &[u8]| next(bytes).filter(|(byte, _)| byte.is_ascii_hexdigit());
+    let mut decoded = Vec::with_capacity(path.len());
+    let mut rest = path.as_bytes();
+    while let Some((byte, length)) = next(rest) {
+        let is_stray = byte == b'%' && escape(rest).is_none();
+        rest = &rest[length..];
+        decoded.push(byte);
+        if is_stray && digit(rest).is_some_and(|(_, length)| digit(&rest[length..]).is_some()) {
+            decoded.extend_from_slice(b"25");
         }
     }
-    decoded + rest
+    String::from_utf8_lossy(&decoded).into_owned()
 }
 
-/// How many bytes a dot takes that stands here, plain or encoded.
-fn is_dot(bytes: &[u8]) -> Option<usize> {
-    match bytes {
-        [b'.', ..] => Some(1),
-        [b'%', b'2', b'e' | b'E', ..] => Some(3),
-        _ => None,
-    }
-}
-
-/// How many dots a segment is made of, if of nothing else.
-fn dots(segment: &str) -> Option<usize> {
-    let mut rest = segment.as_bytes();
-    let mut count = 0;
-    while !rest.is_empty() {
-        rest = &rest[is_dot(rest)?..];
-        count += 1;
-    }
-    Some(count)
+/// A segment without its parameters: servlet containers read `..;x` as `..`, and so does Envoy.
+fn segment_name(segment: &str) -> &str {
+    segment.split_once(';').map_or(segment, |(name, _)| name)
 }
 
 fn remove_dots(path: &str) -> String {
@@ -146,9 +144,9 @@ fn remove_dots(path: &str) -> String {
     let mut segments = path[1..].split('/').peekable();
     while let Some(segment) = segments.next() {
         let is_last = segments.peek().is_none();
-        match dots(segment) {
-            Some(1) => {}
-            Some(2) => {
+        match segment_name(segment) {
+            "." => {}
+            ".." => {
                 kept.pop();
             }
             _ => {
@@ -180,7 +178,13 @@ mod tests {
     #[test]
     fn spellings_become_one() {
         // path, none, base, merged, decoded and merged
-        const TABLE: [[&str; 5]; 21] = [
+        const TABLE: [[&str; 5]; 27] = [
+            ["/%61dm%69n", "/%61dm%69n", "/admin", "/admin", "/admin"],
+            ["/%7e%2D%3a", "/%7e%2D%3a", "/~-%3a", "/~-%3a", "/~-%3a"],
+            ["/%2561", "/%2561", "/%2561", "/%2561", "/%2561"],
+            ["/%%36%31", "/%%36%31", "/%2561", "/%2561", "/%2561"],
+            ["/x/..;/a", "/x/..;/a", "/a", "/a", "/a"],
+            ["/x/.;p/a;q", "/x/.;p/a;q", "/x/a;q", "/x/a;q", "/x/a;q"],
             ["/", "/", "/", "/", "/"],
             ["/a/b", "/a/b", "/a/b", "/a/b", "/a/b"],
             ["/a/", "/a/", "/a/", "/a/", "/a/"],
@@ -238,20 +242,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_normal_path_stays_and_never_climbs(path in r"/([./\\a%2fFeEcC5]|%2[eEfF]|%5[cC]){0,24}") {
+        fn a_normal_path_stays_and_never_climbs(path in r"/([./\\a%2fFeEcC5;]|%2[eEfF]|%5[cC]|%32|%65){0,24}") {
             for mode in [Base, MergeSlashes, DecodeAndMergeSlashes] {
                 let Ok(normal) = normalize(&path, mode) else { continue };
                 prop_assert!(normal.starts_with('/'));
                 prop_assert!(!normal.contains('\\'));
-                prop_assert!(!normal.split('/').any(|segment| matches!(dots(segment), Some(1 | 2))));
+                prop_assert!(!normal.split('/').any(|segment| matches!(segment_name(segment), "." | "..")));
                 if mode != Base {
                     prop_assert!(!normal.contains("//"));
                 }
                 let again = normalize(&normal, mode);
-                if mode != DecodeAndMergeSlashes {
-                    // Decoding once is not decoding twice: %2%2Ff would be.
-                    prop_assert_eq!(again.as_deref(), Ok(&*normal));
-                }
+                prop_assert_eq!(again.as_deref(), Ok(&*normal));
             }
         }
     }

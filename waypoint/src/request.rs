@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A request's life, in order: read, authorize, route, filter, pick, forward, record.
+//! A request's life, in order: read, sanitize, authorize, route, filter, pick, forward, record.
 //!
 //! ```text
 //!  read ─► ask ─► authorize ─► route ─► (redirect, preflight, refusal) ─► filters ─► attempt ─► answer ─► filters ─► client
@@ -128,12 +128,14 @@ impl Life<'_> {
             self.exchange.told_by(telemetry, &head.headers);
         }
         let asked = read(&head, rules.settings.normalization)?;
-        let wish = Wish::of(&mut head)?;
+        let wish = Wish::of(&mut head, &self.conversation.waypoint.upgrades)?;
+        self.sanitize(&mut head.headers, wish.as_ref());
         let client = head.extensions.remove::<OnUpgrade>();
 
         let body = Upward::new(body, Arc::clone(self.exchange.received()));
         let (mut body, tried) = self.ask(&rules, &mut head, &asked, body).await?;
         let token = self.authenticate(&rules, &mut head, &asked)?;
+        body.forbid_trailers(rules.claim_headers());
         self.authorize(&rules, (&head, &asked), token.as_ref(), tried)?;
         let port = self.port()?;
         let answer = self.route(
@@ -192,7 +194,9 @@ impl Life<'_> {
         let (mut response, answered) = attempts.run(asked, &mut self.exchange).await?;
 
         let status = response.status();
-        let is_agreed = wish.is_some() && Wish::is_agreed(answered.version, status);
+        let is_agreed = wish
+            .as_ref()
+            .is_some_and(|wish| wish.is_agreed(answered.version, status, response.headers()));
         let misleads = match &wish {
             Some(wish) => !is_agreed && wish.is_misled_by(status),
             None => status == StatusCode::SWITCHING_PROTOCOLS,

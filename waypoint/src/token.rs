@@ -23,6 +23,7 @@ use serde_json::{Map, Value};
 use self::keys::Keys;
 use self::places::{Found, Places};
 pub use self::verify::BadToken;
+use crate::hygiene;
 
 /// Claims of which each word counts, whatever a rule says.
 const SPACE_DELIMITED: [&str; 2] = ["scope", "permission"];
@@ -101,6 +102,12 @@ impl TokenRule {
         each.map(move |why| format!("RequestAuthentication {of}, issuer {issuer:?}, jwks: {why}"))
     }
 
+    /// The headers in which it passes a verified token's claims to the endpoint.
+    pub fn output_headers(&self) -> impl Iterator<Item = &HeaderName> {
+        let claims = self.claim_headers.iter().map(|(name, _)| name);
+        claims.chain(&self.payload_header)
+    }
+
     /// Whether there is no key at all by which a token could be good.
     pub fn is_keyless(&self) -> bool {
         self.keys.problem().is_some()
@@ -116,11 +123,8 @@ pub fn authenticate<'r>(
     head: &mut request::Parts,
     now: i64,
 ) -> Result<Option<Accepted>, BadToken> {
-    for rule in rules.clone() {
-        let names = rule.claim_headers.iter().map(|(name, _)| name);
-        for name in names.chain(&rule.payload_header) {
-            head.headers.remove(name);
-        }
+    for name in rules.clone().flat_map(TokenRule::output_headers) {
+        hygiene::remove_header(&mut head.headers, name);
     }
     if is_preflight(&head.method, &head.headers) {
         return Ok(None);

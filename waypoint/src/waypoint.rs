@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hbone::Pool;
+use http::HeaderValue;
 use identity::Certificates;
 use ops::shutdown::DrainSignal;
 use ops::workers::{WorkerId, Workers};
@@ -43,6 +44,8 @@ pub struct Waypoint {
     pub limits: Limits,
     /// How long an HTTP/1 client may send one more request once the waypoint drains.
     pub drain_idle_timeout: Duration,
+    /// The protocols that a request may upgrade to.
+    pub upgrades: Vec<HeaderValue>,
     /// One permit for each connection that may be open.
     pub places: Arc<Semaphore>,
     pub draining: DrainSignal,
@@ -72,6 +75,7 @@ pub struct Parts {
     pub hbone: hbone::Config,
     pub limits: Limits,
     pub drain_idle_timeout: Duration,
+    pub upgrades: Vec<HeaderValue>,
     pub draining: DrainSignal,
 }
 
@@ -96,6 +100,7 @@ impl Waypoint {
             hbone: parts.hbone,
             limits: parts.limits,
             drain_idle_timeout: parts.drain_idle_timeout,
+            upgrades: parts.upgrades,
             draining: parts.draining,
             habits: Habits::default(),
             hostnames: Hostnames::default(),

@@ -149,6 +149,11 @@ fn decided(asked: &mut Asked, known: &Known, told: &mut Told) -> Result<String, 
     let path = path::normalize(read.path, normalization).map_err(|error| error.to_string())?;
     let (authority, path) = (read.authority.to_owned(), path.into_owned());
     let query = read.query.map(str::to_owned);
+    let upgrade = hygiene::upgrade(asked.head.version, &asked.head.headers);
+    hygiene::remove_hop_by_hop(&mut asked.head.headers);
+    if let Some(protocol) = upgrade {
+        asked.head.headers.insert(http::header::UPGRADE, protocol);
+    }
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.map_or(0, |since| since.as_secs());
     let seconds = i64::try_from(now).unwrap_or(i64::MAX);

@@ -6,6 +6,7 @@ use http::StatusCode;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
 use super::is_of_message;
+use crate::hygiene;
 
 /// What an authorizer has said.
 #[derive(Debug, Clone, PartialEq)]
@@ -69,10 +70,17 @@ pub enum BadAnswer {
 impl Allowed {
     /// Changes the request.
     pub fn change(&self, request: &mut HeaderMap) {
-        for name in &self.remove {
-            request.remove(name);
+        let replaced = self.upstream.iter().filter(|edit| edit.how == How::Set);
+        for name in self.remove.iter().chain(replaced.map(|edit| &edit.name)) {
+            hygiene::remove_header(request, name);
         }
         apply(&self.upstream, request);
+    }
+
+    /// The request headers that it writes or removes.
+    pub fn request_headers(&self) -> impl Iterator<Item = &HeaderName> {
+        let written = self.upstream.iter().map(|edit| &edit.name);
+        written.chain(&self.remove)
     }
 
     /// Changes the answer to it.

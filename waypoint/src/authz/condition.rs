@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! One condition: an attribute, and the values of which it has to have one, or none.
 
-use http::HeaderName;
+use http::{HeaderName, HeaderValue};
 use proto::waypoint as wire;
 use serde_json::Value;
 
 use super::pattern::{Block, Case, Pattern};
 use super::{Access, Action, Request, ServerName};
-use crate::token;
+use crate::{hygiene, path, token};
 
 #[derive(Debug)]
 pub(super) struct Condition {
@@ -32,21 +32,23 @@ enum Attribute {
 
 #[derive(Debug)]
 enum OfRequest {
-    Host(Box<[Pattern]>),
+    Host(Reading, Box<[Pattern]>),
     Method(Box<[Pattern]>),
-    Path(Box<[Pattern]>),
-    Header(HeaderName, Lines, Box<[Pattern]>),
+    Path(Reading, Box<[Pattern]>),
+    Header(HeaderName, Reading, Box<[Pattern]>),
     /// Issuer and subject.
     Principal(Box<[(Pattern, Pattern)]>),
     Claim(Box<[Box<str>]>, Box<[Pattern]>),
 }
 
-/// How a header is read that stands there several times. As one list, as most readers take it; and where a rule denies, by
-/// each of its lines as well, so that nothing is hidden from it by saying something else beside it.
+/// How a value is compared that servers read in more than one way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Lines {
-    Joined,
-    EachToo,
+enum Reading {
+    /// A match admits the request: only the value as sent counts, and repeated headers are one list.
+    Literal,
+    /// A match keeps the request out, so equivalent spellings count too: a host without its port or trailing dot, a
+    /// percent-decoded path, each line of a repeated header, and a header name with `_` for `-`.
+    Equivalents,
 }
 
 /// The trust domain that stands for the mesh's own, whatever that is called.
@@ -80,6 +82,10 @@ impl Condition {
             let way = way.iter().map(|step| (*step).into()).collect();
             Ok(OfRequest::Claim(way, texts()?))
         };
+        let reading = match (action == Action::Allow) == condition.negated {
+            true => Reading::Equivalents,
+            false => Reading::Literal,
+        };
         let attribute = match attribute {
             Wire::NoAttribute => {
                 let number = condition.attribute;
@@ -101,19 +107,25 @@ impl Condition {
                 Attribute::DestinationPort(ports.collect::<Result<_, _>>()?)
             }
             Wire::ServerName => Attribute::ServerName(patterns(Case::Ignored)?),
-            Wire::Host => Attribute::OfRequest(OfRequest::Host(patterns(Case::Ignored)?)),
+            Wire::Host => Attribute::OfRequest(OfRequest::Host(reading, patterns(Case::Ignored)?)),
             Wire::Method => Attribute::OfRequest(OfRequest::Method(texts()?)),
-            Wire::Path => Attribute::OfRequest(OfRequest::Path(texts()?)),
+            Wire::Path => {
+                let mut patterns = texts()?.into_vec();
+                if reading == Reading::Equivalents {
+                    patterns.extend(
+                        condition
+                            .patterns
+                            .iter()
+                            .filter_map(Pattern::percent_decoded),
+                    );
+                }
+                Attribute::OfRequest(OfRequest::Path(reading, patterns.into()))
+            }
             Wire::RequestHeader => {
                 let name = key()?;
                 let parsed = name.parse::<HeaderName>();
                 let parsed = parsed.map_err(|_| format!("{name:?} is no header's name"))?;
-                // What matches is let in, or what matches is kept out.
-                let lines = match (action == Action::Allow) == condition.negated {
-                    true => Lines::EachToo,
-                    false => Lines::Joined,
-                };
-                Attribute::OfRequest(OfRequest::Header(parsed, lines, texts()?))
+                Attribute::OfRequest(OfRequest::Header(parsed, reading, texts()?))
             }
             Wire::RequestPrincipal => {
                 some(condition.request_principals.len())?;
@@ -218,7 +230,7 @@ impl OfRequest {
     /// Whether it is about what headers say, or a token in them.
     fn is_of_headers(&self) -> bool {
         match self {
-            Self::Host(_) | Self::Method(_) | Self::Path(_) => false,
+            Self::Host(..) | Self::Method(_) | Self::Path(..) => false,
             Self::Header(name, ..) => *name != http::header::HOST,
             Self::Principal(_) | Self::Claim(..) => true,
         }
@@ -226,14 +238,21 @@ impl OfRequest {
 
     fn is_found(&self, request: &Request<'_>) -> bool {
         match self {
-            Self::Host(patterns) => {
+            Self::Host(reading, patterns) => host(request.authority, *reading, |host| {
                 let mut patterns = patterns.iter();
-                patterns.any(|pattern| pattern.matches(request.authority, Case::Ignored))
-            }
+                patterns.any(|pattern| pattern.matches(host, Case::Ignored))
+            }),
             Self::Method(patterns) => any(patterns, request.method),
-            Self::Path(patterns) => any(patterns, request.path),
-            Self::Header(name, lines, patterns) => {
-                header(request, name, *lines, |value| any(patterns, value))
+            Self::Path(reading, patterns) => {
+                // Whether unreserved characters and slashes are decoded is the normalization mode's choice.
+                let is_reserved = |byte| !path::is_unreserved(byte) && !path::is_slash(byte);
+                any(patterns, request.path)
+                    || *reading == Reading::Equivalents
+                        && request.path.contains('%')
+                        && any(patterns, &path::decode(request.path, is_reserved))
+            }
+            Self::Header(name, reading, patterns) => {
+                header(request, name, *reading, |value| any(patterns, value))
             }
             Self::Principal(patterns) => {
                 let claim = |name: &str| request.token?.claims.get(name)?.as_str();
@@ -267,14 +286,32 @@ fn any(patterns: &[Pattern], text: &str) -> bool {
     patterns.any(|pattern| pattern.matches(text, Case::Counts))
 }
 
+fn host(authority: &str, reading: Reading, matches: impl Fn(&str) -> bool) -> bool {
+    if matches(authority) {
+        return true;
+    }
+    let (Reading::Equivalents, Some((host, port))) = (reading, hygiene::split_host(authority))
+    else {
+        return false;
+    };
+    let host = host.trim_end_matches('.').to_ascii_lowercase();
+    matches(&host) || port.is_some_and(|port| matches(&format!("{host}:{port}")))
+}
+
 fn header(
     request: &Request<'_>,
     name: &HeaderName,
-    lines: Lines,
+    reading: Reading,
     matches: impl Fn(&str) -> bool,
 ) -> bool {
     if *name == http::header::HOST {
-        return matches(request.authority);
+        return host(request.authority, reading, matches);
+    }
+    let is_match = |(key, value): (&HeaderName, &HeaderValue)| {
+        hygiene::is_same_name(key, name) && matches(&String::from_utf8_lossy(value.as_bytes()))
+    };
+    if reading == Reading::Equivalents && request.headers.iter().any(is_match) {
+        return true;
     }
     let mut values = request.headers.get_all(name).iter();
     let texts = values
@@ -284,10 +321,7 @@ fn header(
     match &*texts {
         [] => false,
         [one] => matches(one),
-        several => {
-            let each = lines == Lines::EachToo && several.iter().any(|one| matches(one));
-            each || matches(&several.join(","))
-        }
+        several => matches(&several.join(",")),
     }
 }
 

@@ -7,6 +7,7 @@ use proto::waypoint as wire;
 use wire::pattern::Kind;
 
 use super::template::Template;
+use crate::path;
 
 /// A text, or some of them.
 #[derive(Debug)]
@@ -44,6 +45,22 @@ impl Pattern {
                 .map_err(|error| format!("template {template:?}: {error}"))?,
             None => return Err("a pattern of a kind that is not known".to_owned()),
         })
+    }
+
+    /// A path pattern with its escapes decoded, except those of slashes; none if it has no escape.
+    pub(super) fn percent_decoded(pattern: &wire::Pattern) -> Option<Self> {
+        let mut pattern = pattern.clone();
+        let (Kind::Exact(text) | Kind::Prefix(text) | Kind::Suffix(text) | Kind::Template(text)) =
+            pattern.kind.as_mut()?
+        else {
+            return None;
+        };
+        let decoded = path::decode(text, |byte| !path::is_slash(byte));
+        if decoded == *text {
+            return None;
+        }
+        *text = decoded;
+        Self::compile(&pattern, Case::Counts).ok()
     }
 
     pub(crate) fn matches(&self, text: &str, case: Case) -> bool {

@@ -202,7 +202,7 @@ fn each_attribute_is_compared_as_its_field_says() {
         (port(80), true),
         (port(8080), false),
         (one_of(Host, &["APP.shop:8080"]), true),
-        (one_of(Host, &["app.shop"]), false),
+        (one_of(Host, &["app.shop:80"]), false),
         (one_of(Host, &["App.Shop:*"]), true),
         (one_of(Host, &["*.SHOP:8080"]), true),
         (one_of(Method, &["GET"]), true),
@@ -232,6 +232,13 @@ fn each_attribute_is_compared_as_its_field_says() {
             "not {condition:?}"
         );
     }
+}
+
+#[test]
+fn a_host_without_a_port_denies_every_port_and_exempts_none() {
+    let (host, asked) = (one_of(Attribute::Host, &["app.shop"]), Asked::new());
+    assert!(denies(&host, &asked));
+    assert!(denies(&not(host), &asked));
 }
 
 #[test]

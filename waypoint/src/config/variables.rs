@@ -79,6 +79,11 @@ pub const VARIABLES: &[Variable] = &[
         "HTTP/1 connections to endpoints that are kept for the next request; with more, those go that waited longest",
     ),
     variable(
+        "HTTP_UPGRADES",
+        "websocket",
+        "protocols that a request may upgrade to, separated by commas; no policy sees what follows an upgrade",
+    ),
+    variable(
         "HBONE_ENGINE",
         "own",
         "own, or library: what runs the tunnels",

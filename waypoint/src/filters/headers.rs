@@ -8,6 +8,8 @@ use std::collections::HashSet;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
+use crate::hygiene;
+
 /// What a modifier does. No header is named twice.
 #[derive(Debug, Clone, Default)]
 pub struct HeaderEdit {
@@ -117,9 +119,6 @@ fn values(
     Ok(values.into())
 }
 
-/// Who the client is, proven by its tunnel. A route of a client's own namespace must not say otherwise to a service.
-const IDENTITY: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
-
 /// A header that a route may have a say in.
 pub(crate) fn route_header(text: &str) -> Result<HeaderName, BadEdit> {
     let name = HeaderName::from_bytes(text.as_bytes());
@@ -127,7 +126,7 @@ pub(crate) fn route_header(text: &str) -> Result<HeaderName, BadEdit> {
     if name == header::HOST {
         return Err(BadEdit::Host);
     }
-    if name == IDENTITY {
+    if hygiene::is_same_name(&name, &hygiene::CLIENT_CERT) {
         return Err(BadEdit::Identity(name));
     }
     if OF_CONNECTION.contains(&name) {

@@ -113,9 +113,11 @@ fn a_body_that_is_not_chunked_as_it_has_to_be_ends_it() {
 #[test]
 fn an_endless_head_is_not_kept() {
     let mut framing = Framing::new(LONGEST);
+    let mut verdicts = Vec::new();
     for _ in 0..10 {
-        framing.read(&[b'a'; 1000], |_| panic!("no head has ended"));
+        framing.read(&[b'a'; 1000], |verdict| verdicts.push(verdict));
     }
+    assert_eq!(verdicts, [Err(Malformed::HeadersTooLarge)]);
     assert_eq!((framing.state, framing.part.capacity()), (State::Lost, 0));
 }
 
@@ -164,6 +166,7 @@ fn a_head_that_is_too_long_is_none_however_it_comes() {
         format!("GET / HTTP/1.1\r\nHost: a\r\nx: {filled}\r\n\r\n")
     };
     check(&of(LONGEST), &[Ok(())], State::Head);
-    check(&of(LONGEST + 1), &[], State::Lost);
-    check(&format!("{}{GET}", of(LONGEST + 1)), &[], State::Lost);
+    let refused = [Err(Malformed::HeadersTooLarge)];
+    check(&of(LONGEST + 1), &refused, State::Lost);
+    check(&format!("{}{GET}", of(LONGEST + 1)), &refused, State::Lost);
 }

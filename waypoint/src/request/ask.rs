@@ -109,8 +109,6 @@ impl Life<'_> {
     ) -> Result<(Upward, Option<RuleRef<'r>>), Reply> {
         let recorder = Arc::clone(&self.conversation.waypoint.recorder);
         let mut would_refuse = None;
-        // Who the client's tunnel has proven it to be, and nothing that it says itself.
-        self.name_client(&mut head.headers);
         for Custom {
             by,
             authorizer: name,
@@ -124,6 +122,7 @@ impl Life<'_> {
                 Outcome::Allowed(allowed) => {
                     if !dry_run {
                         allowed.change(&mut head.headers);
+                        body.forbid_trailers(allowed.request_headers());
                         self.for_client.promised.push(allowed.clone());
                     }
                     continue;

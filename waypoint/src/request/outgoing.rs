@@ -9,12 +9,12 @@ use http::{HeaderMap, Request, Uri};
 use super::Life;
 use super::read::Read;
 use super::reply::Reply;
-use crate::hygiene;
+use super::upgrade::Wish;
+use crate::hygiene::{self, CLIENT_CERT};
 use crate::route::Forward;
 use crate::tls::Tls;
 use crate::upstream::Version;
 
-const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -59,7 +59,9 @@ impl Life<'_> {
         forward: Option<&Forward<'_>>,
     ) -> Result<Head, Reply> {
         let headers = &mut head.headers;
-        hygiene::remove_hop_by_hop(headers);
+        // Left by `sanitize` for policies and routes; each attempt asks for the upgrade in its own version of HTTP.
+        headers.remove(header::CONNECTION);
+        headers.remove(header::UPGRADE);
         self.introduce(headers);
         self.exchange.propagate(headers);
         if let Some(forward) = forward {
@@ -80,12 +82,22 @@ impl Life<'_> {
         })
     }
 
+    /// Removes hop-by-hop headers and replaces the client's claim to an identity with the proven one. This runs before
+    /// anything decides, so that policies, routes and the endpoint see the same headers.
+    pub(super) fn sanitize(&self, headers: &mut HeaderMap, upgrade: Option<&Wish>) {
+        hygiene::remove_hop_by_hop(headers);
+        if let Some(upgrade) = upgrade {
+            upgrade.write_headers(headers);
+        }
+        self.name_client(headers);
+    }
+
     /// Says who the client's tunnel has proven it to be, whatever it says itself.
-    pub(super) fn name_client(&self, headers: &mut HeaderMap) {
-        match &self.conversation.introduction().certificate {
-            Some(value) => headers.insert(CLIENT_CERT, value.clone()),
-            None => headers.remove(CLIENT_CERT),
-        };
+    fn name_client(&self, headers: &mut HeaderMap) {
+        hygiene::remove_header(headers, &CLIENT_CERT);
+        if let Some(value) = &self.conversation.introduction().certificate {
+            headers.insert(CLIENT_CERT, value.clone());
+        }
     }
 
     /// Says all that is known of the client.

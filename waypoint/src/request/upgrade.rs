@@ -44,14 +44,16 @@ enum By {
 }
 
 impl Wish {
-    /// What the request asks for, if anything; its method is then as routes see it.
+    /// What the request asks for, if anything; its method is then as routes see it. An `Upgrade` to a protocol that is
+    /// not `allowed` is ignored (RFC 9110 §7.8): no policy could look into the tunnel.
     ///
     /// # Errors
     /// If it is a tunnel of another kind.
-    pub(super) fn of(head: &mut Parts) -> Result<Option<Self>, Malformed> {
+    pub(super) fn of(head: &mut Parts, allowed: &[HeaderValue]) -> Result<Option<Self>, Malformed> {
         if head.method == Method::CONNECT {
             let protocol = head.extensions.get::<Protocol>();
-            if protocol.is_none_or(|protocol| protocol.as_str() != WEBSOCKET) {
+            let is_allowed = allowed.iter().any(|allowed| allowed == WEBSOCKET);
+            if !is_allowed || protocol.is_none_or(|protocol| protocol.as_str() != WEBSOCKET) {
                 return Err(Malformed::Connect);
             }
             head.method = Method::GET;
@@ -60,20 +62,28 @@ impl Wish {
                 by: By::Connect,
             }));
         }
-        let protocol = hygiene::upgrade(head.version, &head.headers);
-        Ok(protocol.map(|protocol| {
-            let key = head.headers.get(header::SEC_WEBSOCKET_KEY).cloned();
-            Self {
-                protocol,
-                by: By::Upgrade(key),
-            }
+        let requested = hygiene::upgrade(head.version, &head.headers);
+        let protocol = allowed
+            .iter()
+            .find(|allowed| names(requested.as_ref(), allowed));
+        // RFC 6455 §4.1. An HTTP/2 endpoint would take any other method for GET too.
+        let protocol =
+            protocol.filter(|protocol| *protocol != WEBSOCKET || head.method == Method::GET);
+        Ok(protocol.map(|protocol| Self {
+            protocol: protocol.clone(),
+            by: By::Upgrade(head.headers.get(header::SEC_WEBSOCKET_KEY).cloned()),
         }))
+    }
+
+    /// Writes the `Connection` and `Upgrade` headers of HTTP/1.1.
+    pub(super) fn write_headers(&self, headers: &mut HeaderMap) {
+        headers.insert(header::CONNECTION, UPGRADE);
+        headers.insert(header::UPGRADE, self.protocol.clone());
     }
 
     /// Whether HTTP/2 has a way to ask for it.
     pub(super) fn is_websocket(&self) -> bool {
-        let protocol = self.protocol.as_bytes();
-        protocol.eq_ignore_ascii_case(WEBSOCKET.as_bytes())
+        self.protocol == WEBSOCKET
     }
 
     /// Makes a request that is otherwise ready ask for it.
@@ -81,8 +91,7 @@ impl Wish {
         match version {
             Version::Http1 => {
                 let headers = request.headers_mut();
-                headers.insert(header::CONNECTION, UPGRADE);
-                headers.insert(header::UPGRADE, self.protocol.clone());
+                self.write_headers(headers);
                 if matches!(self.by, By::Connect) {
                     let key = BASE64.encode(rand::random::<[u8; 16]>());
                     if let Ok(key) = HeaderValue::try_from(key) {
@@ -99,10 +108,18 @@ impl Wish {
         }
     }
 
-    /// Whether an endpoint that was asked in this version has agreed.
-    pub(super) fn is_agreed(version: Version, status: StatusCode) -> bool {
+    /// Whether an endpoint that was asked in this version has agreed, and to this protocol.
+    pub(super) fn is_agreed(
+        &self,
+        version: Version,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> bool {
         match version {
-            Version::Http1 => status == StatusCode::SWITCHING_PROTOCOLS,
+            Version::Http1 => {
+                status == StatusCode::SWITCHING_PROTOCOLS
+                    && names(headers.get(header::UPGRADE), &self.protocol)
+            }
             Version::Http2 => status == StatusCode::OK,
         }
     }
@@ -119,8 +136,7 @@ impl Wish {
     pub(super) fn agree(&self, headers: &mut HeaderMap) -> StatusCode {
         match &self.by {
             By::Upgrade(key) => {
-                headers.insert(header::CONNECTION, UPGRADE);
-                headers.insert(header::UPGRADE, self.protocol.clone());
+                self.write_headers(headers);
                 // An endpoint that was asked over HTTP/2 has seen no key.
                 if let Some(key) = key
                     && let Ok(accept) = HeaderValue::try_from(accept(key.as_bytes()))
@@ -135,6 +151,11 @@ impl Wish {
             }
         }
     }
+}
+
+/// Whether an `Upgrade` header names this protocol.
+fn names(header: Option<&HeaderValue>, protocol: &HeaderValue) -> bool {
+    header.is_some_and(|header| header.as_bytes().eq_ignore_ascii_case(protocol.as_bytes()))
 }
 
 const UPGRADE: HeaderValue = HeaderValue::from_static("upgrade");

@@ -123,6 +123,7 @@ impl World {
                 idle_connections: 100,
             },
             drain_idle_timeout,
+            upgrades: vec!["websocket".parse().unwrap(), "tcp-echo/2".parse().unwrap()],
             draining,
         }));
         let home = waypoint.workers.assign_home();

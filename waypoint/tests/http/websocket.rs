@@ -171,7 +171,7 @@ async fn a_client_of_http1_meets_an_application_of_http2() {
 }
 
 #[tokio::test]
-async fn a_protocol_of_anybodys_own_is_agreed_on_and_carried_to_its_end() {
+async fn a_protocol_that_the_operator_lists_is_agreed_on_and_carried_to_its_end() {
     let mut world = World::new().await;
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -1,0 +1,186 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Policies and the endpoint see the same request: paths, methods, hosts, hop-by-hop headers, upgrades and trailers.
+
+use std::net::SocketAddr;
+
+use http::Response;
+use http_body_util::{BodyExt as _, Full};
+use proto::waypoint::pattern::Kind;
+use proto::waypoint::{self as wire, Attribute, PolicyAction, Protocol};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use waypoint::settings::Settings;
+
+use crate::harness::{World, application, soon, speaking};
+use crate::policies::{condition, policy};
+
+/// Sends raw bytes and returns the response head with whatever body has arrived by then or, on `close`, all of it.
+pub(crate) async fn send(world: &World, to: SocketAddr, request: &str) -> String {
+    let mut stream = world.connect(to).await;
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = Vec::new();
+    let reads_all = request.contains("close");
+    while reads_all || !response.windows(4).any(|bytes| bytes == b"\r\n\r\n") {
+        if soon(stream.read_buf(&mut response)).await.unwrap() == 0 {
+            break;
+        }
+    }
+    String::from_utf8(response).unwrap()
+}
+
+async fn status(world: &World, to: SocketAddr, head: &str) -> u16 {
+    let response = send(world, to, &format!("{head}\r\n\r\n")).await;
+    response[9..12].parse().unwrap()
+}
+
+fn exact(attribute: Attribute, text: &str) -> wire::Condition {
+    condition(attribute, Kind::Exact(text.into()))
+}
+
+pub(crate) fn header(name: &str, value: &str) -> wire::Condition {
+    wire::Condition {
+        key: vec![name.into()],
+        ..exact(Attribute::RequestHeader, value)
+    }
+}
+
+async fn under(action: PolicyAction, conditions: &[wire::Condition]) -> (World, SocketAddr) {
+    let mut world = World::new().await;
+    let to = world.service("app", &[application("app").await]);
+    let rules: Vec<_> = conditions.chunks(1).collect();
+    let policies = vec![policy("policy", action, &rules)];
+    world.serve_under("app", Protocol::Http1, vec![], policies);
+    (world, to)
+}
+
+#[tokio::test]
+async fn no_other_spelling_passes_a_deny() {
+    let denied = [
+        exact(Attribute::Path, "/admin"),
+        exact(Attribute::Path, "/jobs:purge"),
+        exact(Attribute::Path, "/%7Eroot/caf%C3%A9"),
+        exact(Attribute::Method, "DELETE"),
+        exact(Attribute::Host, "admin.shop"),
+        header("x-debug", "on"),
+        header("upgrade", "websocket"),
+    ];
+    let (world, to) = under(PolicyAction::Deny, &denied).await;
+    for (line, headers, expected) in [
+        ("GET /other", "host: a", 200),
+        ("GET /%61dm%69n", "host: a", 403),
+        ("GET /x/..;/admin", "host: a", 403),
+        ("GET /admin#x", "host: a", 403),
+        ("GET /admin%00", "host: a", 400),
+        ("GET http://a/%61dmin", "host: a", 403),
+        ("GET /jobs%3apurge", "host: a", 403),
+        ("GET /%7Eroot/caf%c3%a9", "host: a", 403),
+        ("delete /", "host: a", 400),
+        ("Delete /", "host: a", 400),
+        ("CONNECT a:80", "host: a", 404),
+        ("CONNECT /", "host: a", 404),
+        ("GET /", "host: ADMIN.shop", 403),
+        ("GET /", "host: admin.shop:80", 403),
+        ("GET /", "host: admin.shop.", 403),
+        ("GET /", "host: admin.shop.:8080", 403),
+        ("GET http://admin.shop/", "host: a", 403),
+        ("GET /", "host: a\r\nx_debug: on", 403),
+        ("GET /", "host: a\r\nx-debug: off\r\nx-debug: on", 403),
+        (
+            "GET /",
+            "host: a\r\nconnection: upgrade\r\nupgrade: WebSocket",
+            403,
+        ),
+    ] {
+        let head = format!("{line} HTTP/1.1\r\n{headers}");
+        assert_eq!(status(&world, to, &head).await, expected, "{head}");
+    }
+}
+
+#[tokio::test]
+async fn an_allow_needs_a_header_that_reaches_the_endpoint() {
+    let allowed = [
+        header("x-tenant", "a"),
+        header("x-forwarded-client-cert", "URI=admin"),
+    ];
+    let (world, to) = under(PolicyAction::Allow, &allowed).await;
+    for (headers, expected) in [
+        ("x-tenant: a", 200),
+        ("x-tenant: a\r\nconnection: x-tenant", 403),
+        ("x_tenant: a", 403),
+        ("x-forwarded-client-cert: URI=admin", 403),
+    ] {
+        let head = format!("GET / HTTP/1.1\r\nhost: a\r\n{headers}");
+        assert_eq!(status(&world, to, &head).await, expected, "{head}");
+    }
+}
+
+#[tokio::test]
+async fn a_client_cannot_write_identity_or_claims_as_a_trailer_or_with_underscores() {
+    let mut world = World::new().await;
+    let app = speaking(|request| async {
+        let (head, body) = request.into_parts();
+        let body = body.collect().await.unwrap();
+        let seen = format!("{:?} {:?}", head.headers, body.trailers());
+        Response::new(Full::from(seen))
+    });
+    let to = world.service("app", &[app.await]);
+    world.serve("app", Protocol::Http1, vec![]);
+    let settings = Settings::compile(&wire::Waypoint {
+        token_rules: vec![wire::TokenRule {
+            payload_header: "x-claims".into(),
+            ..wire::TokenRule::default()
+        }],
+        ..wire::Waypoint::default()
+    });
+    world.state.update_settings(Some(settings.unwrap()));
+    for name in [
+        "x-forwarded-client-cert",
+        "x_forwarded_client-cert",
+        "x-claims",
+        "x_claims",
+    ] {
+        let request = format!(
+            "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n{name}: forged\r\ntrailer: {name}, x-sum\r\n\
+             transfer-encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n{name}: forged\r\nx-sum: kept\r\n\r\n"
+        );
+        let seen = send(&world, to, &request).await;
+        assert!(seen.contains("kept") && !seen.contains("forged"), "{seen}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_listed_protocol_is_upgraded_to_and_only_if_the_endpoint_names_it() {
+    let mut world = World::new().await;
+    // Switches to whatever is requested, or to what `x-switch` says.
+    let app = speaking(|request| async move {
+        let headers = request.headers();
+        let response = match headers.get("x-switch").or(headers.get("upgrade")) {
+            Some(protocol) => Response::builder().status(101).header("upgrade", protocol),
+            None => Response::builder(),
+        };
+        response.body(Full::default()).unwrap()
+    });
+    let to = world.service("app", &[app.await]);
+    world.serve("app", Protocol::Http1, vec![]);
+    for (method, upgrade, expected) in [
+        ("GET", "websocket", 101),
+        ("POST", "TCP-Echo/2", 101),
+        ("POST", "websocket", 200),
+        ("GET", "h2", 200),
+        ("GET", "SPDY/3.1", 200),
+        ("GET", "websocket\r\nx-switch: h2", 502),
+        ("GET", "h2\r\nx-switch: h2", 502),
+    ] {
+        let head =
+            format!("{method} / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: {upgrade}");
+        assert_eq!(status(&world, to, &head).await, expected, "{head}");
+    }
+}
+
+#[tokio::test]
+async fn headers_over_the_limit_get_431_however_large() {
+    let (world, to) = under(PolicyAction::Deny, &[]).await;
+    for (size, expected) in [(60_000, 200), (62_000, 431), (70_000, 431), (200_000, 431)] {
+        let head = format!("GET / HTTP/1.1\r\nhost: a\r\nx: {}", "a".repeat(size));
+        assert_eq!(status(&world, to, &head).await, expected, "{size}");
+    }
+}
