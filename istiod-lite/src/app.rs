@@ -93,7 +93,7 @@ pub async fn start(
         catalogue: Arc::new(Catalogue::default()),
         source_problems: Arc::default(),
     };
-    let source = cluster.source(&config.mesh.root_namespace)?;
+    let source = cluster.source(&config.mesh.root_namespace, &config.authority.state)?;
     let (leadership, campaign) = cluster.leadership(
         &config.mesh.root_namespace,
         &config.replica,

@@ -5,13 +5,15 @@
 //! before conditions are written; writing never delays the next publication.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     mem,
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
-use cluster::{Batch, Client, ObjectKey, Source, StatusWriter, k8s_openapi::jiff::Timestamp};
+use cluster::{
+    Batch, Client, Event, ObjectKey, Source, StatusWriter, k8s_openapi::jiff::Timestamp,
+};
 use ops::{health::ReadyHandle, shutdown::DrainSignal};
 use parking_lot::{Mutex, RwLock};
 use tokio::{
@@ -125,7 +127,9 @@ impl Controller {
     }
 
     async fn run(mut self, ready: ReadyHandle, first: Arc<Notify>, drain: DrainSignal) {
-        let batch = self.source.next().await;
+        let Some(batch) = self.first_complete(&drain).await else {
+            return;
+        };
         let changes = self.state.index.write().apply(batch.events);
         let with_keys = self.first_keys().await;
         let with_bundles = self.first_bundles().await;
@@ -179,6 +183,38 @@ impl Controller {
             self.want_bundles();
             self.publish(changes, batch.problems);
             published = Instant::now();
+        }
+    }
+
+    /// Collects batches until no security resource of unknown scope can be missing. Until then nothing is published, so
+    /// that proxies keep their configuration. Returns None on shutdown.
+    async fn first_complete(&mut self, drain: &DrainSignal) -> Option<Batch> {
+        let mut batch = self.source.next().await;
+        if !batch.incomplete {
+            return Some(batch);
+        }
+        tracing::error!(
+            "not ready: a manifest that cannot be read may hold a policy; fix or remove it"
+        );
+        // Only the latest event of each object is kept, however long this takes.
+        let mut objects = BTreeMap::new();
+        loop {
+            for event in mem::take(&mut batch.events) {
+                match event {
+                    Event::Applied(object) => objects.insert(object.key(), object),
+                    Event::Deleted(key) => objects.remove(&key),
+                };
+            }
+            if !batch.incomplete {
+                batch.events = objects.into_values().collect();
+                return Some(batch);
+            }
+            self.report(BTreeSet::new(), &batch.problems);
+            *self.state.source_problems.write() = batch.problems;
+            batch = tokio::select! {
+                batch = self.source.next() => batch,
+                () = drain.requested() => return None,
+            };
         }
     }
 

@@ -436,6 +436,7 @@ impl Subject {
             Self::Entry(name) => (Kind::ServiceEntry, name),
             Self::WorkloadEntry(name) => (Kind::WorkloadEntry, name),
             Self::Policy(name) => (Kind::AuthorizationPolicy, name),
+            Self::PeerAuthentication(name) => (Kind::PeerAuthentication, name),
             Self::Route(id) => (id.kind, &id.name),
             Self::Rule(name) => (Kind::DestinationRule, name),
             Self::Plugin(name) => (Kind::WasmPlugin, name),
@@ -447,7 +448,6 @@ impl Subject {
             | Self::Network(_)
             | Self::Waypoint(_)
             | Self::ConnectionLogs(_)
-            | Self::PeerAuthentication(_)
             | Self::StaticStrict
             | Self::OnlyThrough(_) => return None,
         };

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Where the cluster's objects come from, and where what is said of them goes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use cluster::{Api, Client, Connection, Directory, Follow, Kind, Source, StatusWriter};
@@ -13,6 +13,9 @@ use crate::{
     leader::{self, Leadership},
     status, wellknown,
 };
+
+/// The folder, in the state folder, for the last valid form of each manifest file.
+const SAVED_MANIFESTS: &str = "last-valid-manifests";
 
 /// The cluster, as far as it can be reached.
 #[derive(Debug)]
@@ -43,13 +46,13 @@ impl Cluster {
         Ok(Self::Server { connection, client })
     }
 
-    /// Begins to follow its objects.
+    /// Begins to follow its objects. The last valid form of each manifest file is kept below the folder `state`.
     ///
     /// # Errors
     /// A directory that can't be read.
-    pub fn source(&self, root_namespace: &str) -> anyhow::Result<Source> {
+    pub fn source(&self, root_namespace: &str, state: &Path) -> anyhow::Result<Source> {
         Ok(match self {
-            Self::Directory(path) => Directory::open(path)?,
+            Self::Directory(path) => Directory::open_saving(path, state.join(SAVED_MANIFESTS))?,
             Self::Server { connection, .. } => Api::open(connection, followed(root_namespace))?,
         })
     }

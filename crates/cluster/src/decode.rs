@@ -3,6 +3,7 @@
 //!
 //! As in Kubernetes, a field whose value is `null` counts as absent.
 
+use std::cell::RefCell;
 use std::fmt;
 
 use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, Visitor};
@@ -44,21 +45,26 @@ impl DecodeError {
 
     /// As in `spec.rules[0].from`; none when the object as a whole is wrong.
     pub(crate) fn field(&self) -> Option<String> {
-        let mut field = String::new();
-        for step in self.steps.iter().rev() {
-            match step {
-                Step::Index(index) => field.push_str(&format!("[{index}]")),
-                // A key such as a label's name holds dots of its own.
-                Step::Field(name) if name.contains('.') => field.push_str(&format!("[{name:?}]")),
-                Step::Field(name) if field.is_empty() => field.push_str(name),
-                Step::Field(name) => {
-                    field.push('.');
-                    field.push_str(name);
-                }
+        Some(field_path(&self.path())).filter(|field| !field.is_empty())
+    }
+}
+
+/// Writes steps from the root as in `spec.rules[0].from`.
+pub(crate) fn field_path(steps: &[Step]) -> String {
+    let mut field = String::new();
+    for step in steps {
+        match step {
+            Step::Index(index) => field.push_str(&format!("[{index}]")),
+            // A key such as a label's name holds dots of its own.
+            Step::Field(name) if name.contains('.') => field.push_str(&format!("[{name:?}]")),
+            Step::Field(name) if field.is_empty() => field.push_str(name),
+            Step::Field(name) => {
+                field.push('.');
+                field.push_str(name);
             }
         }
-        Some(field).filter(|field| !field.is_empty())
     }
+    field
 }
 
 impl fmt::Display for DecodeError {
@@ -94,17 +100,54 @@ fn plain(expected: &dyn de::Expected) -> String {
 
 /// Makes a typed object of a tree.
 pub(crate) fn decode<T: DeserializeOwned>(node: &Node<'_>) -> Result<T, DecodeError> {
-    T::deserialize(NodeDeserializer { node }).map_err(|mut error| {
+    decode_noting_ignored(node).map(|(decoded, _)| decoded)
+}
+
+/// A value for which the type has no field.
+#[derive(Debug)]
+pub(crate) struct Ignored {
+    pub(crate) path: Vec<Step>,
+    pub(crate) value: serde_json::Value,
+}
+
+/// As [`decode`], and also returns what the type ignored.
+pub(crate) fn decode_noting_ignored<T: DeserializeOwned>(
+    node: &Node<'_>,
+) -> Result<(T, Vec<Ignored>), DecodeError> {
+    let ignored = RefCell::default();
+    let deserializer = NodeDeserializer {
+        node,
+        ignored: &ignored,
+    };
+    let decoded = T::deserialize(deserializer).map_err(|mut error| {
         if error.line == 0 {
             error.line = node.line;
         }
         error
-    })
+    })?;
+    Ok((decoded, ignored.into_inner()))
 }
 
 #[derive(Clone, Copy)]
 struct NodeDeserializer<'a, 'i> {
     node: &'a Node<'i>,
+    ignored: &'a RefCell<Vec<Ignored>>,
+}
+
+impl NodeDeserializer<'_, '_> {
+    /// Decodes the node, which `step` leads to from its parent.
+    fn child<'de, T: DeserializeSeed<'de>>(
+        self,
+        seed: T,
+        step: impl Fn() -> Step,
+    ) -> Result<T::Value, DecodeError> {
+        let before = self.ignored.borrow().len();
+        let decoded = seed.deserialize(self);
+        for ignored in &mut self.ignored.borrow_mut()[before..] {
+            ignored.path.insert(0, step());
+        }
+        decoded.map_err(|error| error.within(step(), self.node.line))
+    }
 }
 
 impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
@@ -121,10 +164,12 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
             Value::Sequence(items) => visitor.visit_seq(Items {
                 items: items.iter(),
                 index: 0,
+                ignored: self.ignored,
             }),
             Value::Mapping(entries) => visitor.visit_map(Entries {
                 entries: entries.iter(),
                 value: None,
+                ignored: self.ignored,
             }),
         }
     }
@@ -157,6 +202,9 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+        let value = de::Deserialize::deserialize(self)?;
+        let path = Vec::new();
+        self.ignored.borrow_mut().push(Ignored { path, value });
         visitor.visit_unit()
     }
 
@@ -169,6 +217,7 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
 struct Items<'a, 'i> {
     items: std::slice::Iter<'a, Node<'i>>,
     index: usize,
+    ignored: &'a RefCell<Vec<Ignored>>,
 }
 
 impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
@@ -183,9 +232,9 @@ impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
         };
         let index = self.index;
         self.index += 1;
-        seed.deserialize(NodeDeserializer { node })
-            .map(Some)
-            .map_err(|error| error.within(Step::Index(index), node.line))
+        let ignored = self.ignored;
+        let item = NodeDeserializer { node, ignored };
+        item.child(seed, || Step::Index(index)).map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -196,6 +245,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
 struct Entries<'a, 'i> {
     entries: std::slice::Iter<'a, (std::borrow::Cow<'i, str>, Node<'i>)>,
     value: Option<(&'a str, &'a Node<'i>)>,
+    ignored: &'a RefCell<Vec<Ignored>>,
 }
 
 impl<'de> de::MapAccess<'de> for Entries<'_, '_> {
@@ -222,8 +272,8 @@ impl<'de> de::MapAccess<'de> for Entries<'_, '_> {
             .value
             .take()
             .expect("broken invariant: a value is asked for after its key");
-        seed.deserialize(NodeDeserializer { node })
-            .map_err(|error| error.within(Step::Field(key.to_owned()), node.line))
+        let ignored = self.ignored;
+        NodeDeserializer { node, ignored }.child(seed, || Step::Field(key.to_owned()))
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::manifests::{Contents, Manifests};
+use crate::manifests::{Contents, Manifests, Saved};
 use crate::object::ObjectKey;
 use crate::overlay::STATUS_DIRECTORY;
 use crate::problem::{Problem, Severity};
@@ -40,6 +40,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// - YAML files may hold several documents; lists (`List`, `PodList`) stand for their items.
 /// - An object that no file defines any more is deleted. Of two definitions the one known first stays in force.
 /// - What is broken keeps its last good state, and is listed in the batches' problems until it is mended.
+/// - A broken security resource without a good state comes as a placeholder ([`Loss::Spec`](crate::kinds::Loss::Spec)).
 /// - If the directory itself goes away, all objects stay until it is back.
 #[derive(Debug)]
 pub struct Directory {
@@ -51,7 +52,17 @@ pub struct Directory {
 impl Directory {
     /// Starts to read and to watch `path`. Needs no runtime; the thread ends when the source is dropped.
     pub fn open(path: impl AsRef<Path>) -> Result<Source, OpenError> {
+        Self::start(path.as_ref().to_owned(), None)
+    }
+
+    /// As [`Self::open`], and keeps the last valid form of each file in the folder `saved`, so that a file that is
+    /// broken at the next start still has one. The folder is created, and must hold nothing else.
+    pub fn open_saving(path: impl AsRef<Path>, saved: PathBuf) -> Result<Source, OpenError> {
         let root = path.as_ref().to_owned();
+        Self::start(root.clone(), Some(Saved::new(saved, root)))
+    }
+
+    fn start(root: PathBuf, saved: Option<Saved>) -> Result<Source, OpenError> {
         fs::read_dir(&root).map_err(|source| OpenError::Directory {
             path: root.clone(),
             source,
@@ -67,7 +78,7 @@ impl Directory {
             root,
             closed,
             watcher,
-            manifests: Manifests::default(),
+            manifests: Manifests::new(saved),
             troubles: Troubles::default(),
             unread: BTreeSet::new(),
         };
@@ -105,6 +116,8 @@ struct Reader {
 #[derive(Default)]
 struct Troubles {
     problems: std::collections::BTreeMap<PathBuf, Problem>,
+    /// Directories that may hold manifests and cannot be listed.
+    unlisted: BTreeSet<PathBuf>,
 }
 
 impl Troubles {
@@ -122,6 +135,7 @@ impl Troubles {
 
     fn forget_below(&mut self, directory: &Path) {
         self.problems.retain(|path, _| !path.starts_with(directory));
+        self.unlisted.retain(|path| !path.starts_with(directory));
     }
 
     /// Whether waiting for events is not enough.
@@ -204,6 +218,9 @@ impl Reader {
                 self.look_at_file(file);
             }
         }
+        if !self.troubles.unlisted.is_empty() {
+            self.manifests.note_unlisted();
+        }
         self.manifests
             .set_directory_problems(self.troubles.problems.values().cloned().collect());
     }
@@ -250,6 +267,9 @@ impl Reader {
             (_, Err(error)) if is_absence(&error) && !is_root => {}
             (_, Err(error)) => {
                 lost.insert(directory.to_owned());
+                if !directory.starts_with(STATUS_DIRECTORY) && !directory.ends_with("lost+found") {
+                    self.troubles.unlisted.insert(directory.to_owned());
+                }
                 self.troubles.note(
                     directory,
                     Severity::Error,

@@ -5,9 +5,9 @@
 
 use std::path::Path;
 
-use crate::object::Object;
+use crate::object::{Kind, Object};
 use crate::overlay::{self, Statement};
-use crate::parse::{self, Format, Item};
+use crate::parse::{self, Exposure, Format, Item};
 
 /// The objects of a file's text.
 pub fn manifests(text: &str, json: bool) -> Vec<Object> {
@@ -32,6 +32,15 @@ pub fn manifests(text: &str, json: bool) -> Vec<Object> {
         }
     }
     objects
+}
+
+/// What a source that has no earlier form publishes for the JSON of one object: the object, or its placeholder.
+pub fn at_start(kind: Kind, json: &str) -> Option<Object> {
+    match parse::object(kind, json).map_err(|finding| finding.exposure) {
+        Ok(object) => Some(object),
+        Err(Exposure::Policy(placeholder)) => Some(placeholder.unpack()),
+        Err(Exposure::None | Exposure::Unknown) => None,
+    }
 }
 
 /// Lays what a status file says over each of the objects of its kind.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What all files together say: contents of files in, batches of changes out. Pure.
+//! What all files together say: contents of files in, batches of changes out. Its only I/O is in [`Saved`].
 //!
 //! ```text
 //! read(file, contents) ─┐
@@ -7,9 +7,11 @@
 //! ```
 //!
 //! Three rules keep one mistake from spreading. What a broken document said before stays in force; a file that is
-//! broken as a whole takes nothing back; of two definitions of one object the first known one stays.
+//! broken as a whole takes nothing back; of two definitions of one object the first known one stays. A broken
+//! security resource that has no earlier form is published as its placeholder.
 
 mod file;
+mod saved;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
@@ -23,6 +25,7 @@ use crate::problem::{self, Problem, Severity};
 use crate::source::{Batch, Events};
 
 use file::{Definition, File, place, text};
+pub(crate) use saved::Saved;
 
 /// What was found where a file should be.
 pub(crate) type Contents = Result<Vec<u8>, String>;
@@ -41,7 +44,15 @@ pub(crate) struct Manifests {
     contested: BTreeSet<Arc<ObjectKey>>,
     /// Objects to look at in the next commit.
     touched: BTreeSet<Arc<ObjectKey>>,
-    published_problems: Option<Vec<Problem>>,
+    /// The problems of the last batch, and whether it was incomplete.
+    published_problems: Option<(Vec<Problem>, bool)>,
+    /// Whether a directory cannot be listed.
+    unlisted: bool,
+    saved: Option<Saved>,
+    /// Files whose saved form is out of date.
+    unsaved: BTreeSet<Arc<Path>>,
+    /// Why the last attempt to save failed.
+    save_problem: Option<Problem>,
 }
 
 /// What is known of an object, apart from what it says.
@@ -59,15 +70,15 @@ impl Known {
     }
 }
 
-/// How an object is to be seen.
-enum Effective {
-    Absent,
-    Present(Packed),
-    /// It can't be told; what was said before stays in force.
-    Unclear,
-}
-
 impl Manifests {
+    /// Manifests whose last valid forms outlive the process, if there is a place to save them.
+    pub(crate) fn new(saved: Option<Saved>) -> Self {
+        Self {
+            saved,
+            ..Self::default()
+        }
+    }
+
     /// Takes the contents of a file, a manifest or a status by its place. `path` is relative to the directory.
     pub(crate) fn read(&mut self, path: &Path, contents: Contents) {
         if path.starts_with(STATUS_DIRECTORY) {
@@ -84,10 +95,11 @@ impl Manifests {
             if let Ok(statement) = Statement::from_path(path) {
                 self.take_back(&statement);
             }
-        } else if let Some(file) = self.files.remove(path) {
+        } else if let Some((path, file)) = self.files.remove_entry(path) {
             for key in file.keys() {
-                self.undefine(key, path);
+                self.undefine(key, &path);
             }
+            self.unsaved.insert(path);
         }
     }
 
@@ -143,6 +155,11 @@ impl Manifests {
         self.directory_problems = problems;
     }
 
+    /// Notes that a directory cannot be listed, so that its files are unknown, until the next commit.
+    pub(crate) fn note_unlisted(&mut self) {
+        self.unlisted = true;
+    }
+
     /// Whether the file could not be read or understood.
     pub(crate) fn is_troubled(&self, path: &Path) -> bool {
         self.statement_problems.contains_key(path)
@@ -157,7 +174,16 @@ impl Manifests {
             Some(known) => known,
             None => (Arc::from(path), File::default()),
         };
-        let new = File::read(&path, contents, &old);
+        let is_new = old.keys().next().is_none();
+        let again = self.saved.as_ref().filter(|_| is_new);
+        let again = again.map(|saved| (saved, contents.clone()));
+        let mut new = File::read(&path, contents, &old);
+        if let Some((saved, contents)) = again.filter(|_| new.broken)
+            && let Some(objects) = saved.load(&path)
+        {
+            new = File::read(&path, contents, &File::restored(objects));
+        }
+        self.unsaved.insert(Arc::clone(&path));
         self.replace(path, &old, new);
     }
 
@@ -260,14 +286,14 @@ impl Manifests {
         let mut applied = Events::default();
         for key in std::mem::take(&mut self.touched) {
             match self.effective(&key) {
-                Effective::Absent => {
+                None => {
                     self.merge_problems.remove(&*key);
                     let known = self.objects.remove(&key);
                     if known.is_some_and(|known| known.published.is_some()) {
                         events.deleted(ObjectKey::clone(&key));
                     }
                 }
-                Effective::Present(object) => {
+                Some(object) => {
                     let fingerprint = Some(object.fingerprint());
                     let known = self.objects.entry(key).or_default();
                     if known.published != fingerprint {
@@ -275,34 +301,61 @@ impl Manifests {
                         applied.applied(object);
                     }
                 }
-                Effective::Unclear => {}
             }
         }
         events.append(applied);
+        self.save();
+        let incomplete =
+            std::mem::take(&mut self.unlisted) || self.files.values().any(|file| file.incomplete);
         let problems = self.problems();
-        let first = self.published_problems.is_none();
-        let news = self.published_problems.as_ref() != Some(&problems);
-        if events.is_empty() && !news && !first {
+        let now = Some((problems.clone(), incomplete));
+        if events.is_empty() && self.published_problems == now {
             return None;
         }
-        self.published_problems = Some(problems.clone());
-        Some(Batch { events, problems })
+        self.published_problems = now;
+        Some(Batch {
+            events,
+            problems,
+            incomplete,
+        })
+    }
+
+    /// Saves the files that changed. One that cannot be saved is tried again in the next commit.
+    fn save(&mut self) {
+        let Some(saved) = &self.saved else {
+            return self.unsaved.clear();
+        };
+        let mut failure = None;
+        // Files may have been deleted while no process was watching.
+        if self.published_problems.is_none() && !self.unlisted {
+            failure = saved.retain(self.files.keys().map(|path| &**path)).err();
+        }
+        self.unsaved.retain(|path| {
+            let objects = self.files.get(path).into_iter().flat_map(File::last_valid);
+            let stored = saved.store(path, objects);
+            stored.map_err(|error| failure = Some(error)).is_err()
+        });
+        self.save_problem = failure.map(|error| Problem {
+            severity: Severity::Warning,
+            file: PathBuf::new(),
+            line: None,
+            object: None,
+            field: None,
+            reason: format!("cannot save the last valid form of the manifests: {error}"),
+        });
     }
 
     /// The object's manifest in force with all that is said about it.
-    fn effective(&mut self, key: &ObjectKey) -> Effective {
+    fn effective(&mut self, key: &ObjectKey) -> Option<Packed> {
         let definer = self
             .objects
             .get(key)
             .and_then(|known| known.definers.first());
         let file = definer.and_then(|definer| self.files.get(definer));
-        let Some(Definition { object: base, .. }) = file.and_then(|file| file.definition(key))
-        else {
-            return Effective::Absent;
-        };
+        let Definition { object: base, .. } = file?.definition(key)?;
         let Some(partials) = self.statements.get(key) else {
             self.merge_problems.remove(key);
-            return Effective::Present(base.clone());
+            return Some(base.clone());
         };
         let problem = |file: PathBuf, field, reason| Problem {
             severity: Severity::Error,
@@ -325,15 +378,12 @@ impl Manifests {
                     );
                     problem(statement.path(), Some(conflict.field), reason)
                 });
-                (
-                    Effective::Present(Packed::new(&merged.object)),
-                    problems.collect(),
-                )
+                (Packed::new(&merged.object), problems.collect())
             }
             Err(error) => {
                 let file = overlay::object_directory(key);
                 (
-                    Effective::Unclear,
+                    base.clone(),
                     vec![problem(file, Some("status".to_owned()), error.to_string())],
                 )
             }
@@ -343,11 +393,12 @@ impl Manifests {
         } else {
             self.merge_problems.insert(key.clone(), problems);
         }
-        effective
+        Some(effective)
     }
 
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.directory_problems.clone();
+        problems.extend(self.save_problem.clone());
         problems.extend(self.contested.iter().flat_map(|key| self.contest(key)));
         problems.extend(self.merge_problems.values().flatten().cloned());
         problems.extend(self.statement_problems.values().cloned());

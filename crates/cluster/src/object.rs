@@ -256,7 +256,54 @@ objects! {
 
 pub(crate) use {with_object, with_type};
 
+pub(crate) const SECURITY_GROUP: &str = "security.istio.io";
+
+/// Implements access to the defects of the kinds that carry them.
+macro_rules! defects {
+    ($($kind:ident),+) => {
+        impl Object {
+            /// What the typed form does not hold as it was written. Only Istio's kinds carry these; those of other
+            /// kinds are among the source's problems.
+            pub fn defects(&self) -> &[kinds::Defect] {
+                match self {
+                    $( Self::$kind(object) => &object.defects, )+
+                    _ => &[],
+                }
+            }
+
+            pub(crate) fn defects_mut(&mut self) -> Option<&mut Vec<kinds::Defect>> {
+                match self {
+                    $( Self::$kind(object) => Some(&mut Arc::make_mut(object).defects), )+
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+defects!(
+    AuthorizationPolicy,
+    DestinationRule,
+    PeerAuthentication,
+    RequestAuthentication,
+    ServiceEntry,
+    Telemetry,
+    VirtualService,
+    WasmPlugin,
+    WorkloadEntry
+);
+
 impl Kind {
+    /// Whether Istio defines the kind.
+    pub fn is_istio(self) -> bool {
+        self.group().ends_with(".istio.io")
+    }
+
+    /// Whether the kind restricts access, so that a missing object of it admits more callers.
+    pub fn is_security(self) -> bool {
+        self.group() == SECURITY_GROUP
+    }
+
     /// The list in its status of what each controller says in view of each object that matters to it, where that is what
     /// its status consists of. All controllers write it as a whole.
     pub fn controllers_list(self) -> Option<&'static str> {
@@ -275,6 +322,7 @@ impl Kind {
                 | Self::ServiceEntry
                 | Self::WorkloadEntry
                 | Self::AuthorizationPolicy
+                | Self::PeerAuthentication
                 | Self::DestinationRule
                 | Self::VirtualService
                 | Self::RequestAuthentication

@@ -2,6 +2,7 @@
 //! An object as it is kept between its events: as JSON, which takes a fraction of the memory of the typed object with
 //! its many fields that are empty.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use xxhash_rust::xxh64::xxh64;
@@ -38,6 +39,18 @@ impl Packed {
         }
     }
 
+    /// Reads what [`Self::json`] returned.
+    pub(crate) fn from_json(kind: Kind, json: &[u8]) -> Option<Self> {
+        read(kind, json).ok().map(|object| Self::new(&object))
+    }
+
+    pub(crate) fn json(&self) -> Cow<'_, [u8]> {
+        match &self.0 {
+            Form::Json { json, .. } => Cow::Borrowed(json),
+            Form::Whole(object) => Cow::Owned(object.to_json()),
+        }
+    }
+
     pub(crate) fn unpack(&self) -> Object {
         match &self.0 {
             Form::Json { kind, json } => {
@@ -48,10 +61,7 @@ impl Packed {
     }
 
     pub(crate) fn fingerprint(&self) -> Fingerprint {
-        match &self.0 {
-            Form::Json { json, .. } => Fingerprint::of(json),
-            Form::Whole(object) => Fingerprint::of(&object.to_json()),
-        }
+        Fingerprint::of(&self.json())
     }
 
     /// Whether both are clones of one.

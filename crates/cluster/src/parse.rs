@@ -4,13 +4,16 @@
 //! Each document, and each item of a list, stands for itself: one that is broken takes no other with it.
 
 mod complete;
+mod defects;
 mod names;
+mod repair;
 
 use crate::decode::DecodeError;
-use crate::kinds::known;
+use crate::kinds::{Defect, Loss, known};
 use crate::object::{Kind, Object, ObjectKey, with_type};
+use crate::packed::Packed;
 use crate::problem::Severity;
-use crate::tree::{self, Node, Step, SyntaxError, Value};
+use crate::tree::{self, Documents, Node, Step, SyntaxError, Value};
 
 use complete::read_typed;
 pub(crate) use names::check_label;
@@ -39,6 +42,39 @@ pub(crate) struct Finding {
     pub(crate) object: Option<ObjectKey>,
     pub(crate) field: Option<String>,
     pub(crate) reason: String,
+    pub(crate) exposure: Exposure,
+}
+
+/// What the mesh would fail to enforce without the text that a finding is about.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Exposure {
+    /// No security resource is lost.
+    None,
+    /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`].
+    Policy(Packed),
+    /// The text may hold any security resource, of any namespace.
+    Unknown,
+}
+
+impl Exposure {
+    fn of(node: &Node<'_>, kind: Kind, fault: &Fault) -> Self {
+        if !kind.is_security() {
+            return Self::None;
+        }
+        let rest = only(node, &repair::SECTIONS);
+        let read = key_of(node, kind).ok().map(|key| read(&rest, &key));
+        let Some(Ok((mut placeholder, _))) = read else {
+            return Self::Unknown;
+        };
+        if let Some(defects) = placeholder.defects_mut() {
+            defects.push(Defect {
+                field: fault.field.clone().unwrap_or_else(|| "spec".to_owned()),
+                reason: fault.reason.clone(),
+                loss: Loss::Spec,
+            });
+        }
+        Self::Policy(Packed::new(&placeholder))
+    }
 }
 
 /// A part of a file that is parsed on its own.
@@ -100,21 +136,32 @@ fn is_prologue(line: &str) -> bool {
     line.is_empty() || line.starts_with(['#', '%'])
 }
 
-/// Reads one document.
+/// Reads one document as if it were a whole file.
 pub(crate) fn parse(text: &str, format: Format) -> Vec<Item> {
+    let mut alias_budget = tree::MAX_COPIED_BYTES;
+    parse_within(text, format, &mut alias_budget)
+}
+
+/// Reads one document, and subtracts what its anchors and aliases copy from the file's budget.
+pub(crate) fn parse_within(text: &str, format: Format, alias_budget: &mut usize) -> Vec<Item> {
     let mut reader = Reader {
         text,
         format,
         items: Vec::new(),
         searches_left: MAX_SEARCHES,
+        over_budget: None,
     };
-    let nodes = match format {
-        Format::Yaml => tree::from_yaml(text),
-        Format::Json if text.trim().is_empty() => Ok(Vec::new()),
-        Format::Json => tree::from_json(text).map(|node| vec![node]),
+    let documents = match format {
+        Format::Yaml => tree::from_yaml(text, alias_budget),
+        Format::Json if text.trim().is_empty() => Ok(Documents::default()),
+        Format::Json => tree::from_json(text).map(|node| Documents {
+            nodes: vec![node],
+            over_budget: None,
+        }),
     };
-    match nodes {
-        Ok(nodes) => {
+    match documents {
+        Ok(Documents { nodes, over_budget }) => {
+            reader.over_budget = over_budget;
             for node in nodes.iter().filter(|node| !node.is_null()) {
                 reader.read(node, &mut Vec::new(), Inherited::default());
             }
@@ -125,9 +172,21 @@ pub(crate) fn parse(text: &str, format: Format) -> Vec<Item> {
             object: None,
             field: None,
             reason,
+            exposure: Exposure::Unknown,
         })),
     }
     reader.items
+}
+
+/// Reads the JSON of one object of a known kind, as a source would.
+///
+/// # Errors
+/// The field that cannot be read, and why.
+pub fn read_object(kind: Kind, json: &str) -> Result<Object, String> {
+    object(kind, json).map_err(|finding| match finding.field {
+        Some(field) => format!("{field}: {}", finding.reason),
+        None => finding.reason,
+    })
 }
 
 /// Reads the JSON of one object whose kind is known, as an API server hands it out; its own `apiVersion` and `kind`
@@ -139,11 +198,25 @@ pub(crate) fn object(kind: Kind, json: &str) -> Result<Object, Box<Finding>> {
 
 /// As [`object`], of the metadata alone.
 pub(crate) fn metadata(kind: Kind, json: &str) -> Result<Object, Box<Finding>> {
-    let mut node = json_tree(json)?;
-    if let Value::Mapping(entries) = &mut node.value {
-        entries.retain(|(field, _)| field == "metadata");
+    typed(kind, &only(&json_tree(json)?, &["metadata"]))
+}
+
+/// A mapping with these of its keys.
+fn only<'i>(node: &Node<'i>, keys: &[&'static str]) -> Node<'i> {
+    let entry = |key: &&'static str| Some(((*key).into(), node.field(key)?.clone()));
+    Node {
+        line: node.line,
+        value: Value::Mapping(keys.iter().filter_map(entry).collect()),
     }
-    typed(kind, &node)
+}
+
+/// Returns the object, and its defects if its kind does not carry them.
+fn read(node: &Node<'_>, key: &ObjectKey) -> Result<(Object, Vec<Defect>), DecodeError> {
+    let (mut object, mut defects) = with_type!(key.kind, T => read_typed::<T>(node, key))?;
+    if let Some(carried) = object.defects_mut() {
+        *carried = std::mem::take(&mut defects);
+    }
+    Ok((object, defects))
 }
 
 /// Which object the JSON of one is about.
@@ -166,8 +239,14 @@ fn json_tree(json: &str) -> Result<Node<'_>, Box<Finding>> {
 
 fn typed(kind: Kind, node: &Node<'_>) -> Result<Object, Box<Finding>> {
     let key = key_of(node, kind).map_err(|fault| finding(None, fault))?;
-    with_type!(kind, T => read_typed::<T>(node, &key))
-        .map_err(|error| finding(Some(key), error.into()))
+    // The API server validates the other kinds itself, so their unknown keys are fields of a later version.
+    read(node, &key).map(|(object, _)| object).map_err(|error| {
+        let fault = error.into();
+        let exposure = Exposure::of(node, kind, &fault);
+        let mut finding = finding(Some(key), fault);
+        finding.exposure = exposure;
+        finding
+    })
 }
 
 fn finding(object: Option<ObjectKey>, fault: Fault) -> Box<Finding> {
@@ -177,6 +256,7 @@ fn finding(object: Option<ObjectKey>, fault: Fault) -> Box<Finding> {
         object,
         field: fault.field,
         reason: fault.reason,
+        exposure: Exposure::None,
     })
 }
 
@@ -193,6 +273,8 @@ struct Reader<'t> {
     items: Vec<Item>,
     /// How many more lines may be searched for in JSON, since each search reads the whole text.
     searches_left: usize,
+    /// Set if the document's aliases exceeded their budget, which refuses each of its objects.
+    over_budget: Option<SyntaxError>,
 }
 
 const MAX_SEARCHES: usize = 20;
@@ -235,7 +317,7 @@ impl Reader<'_> {
     fn read(&mut self, node: &Node<'_>, path: &mut Vec<Step>, inherited: Inherited<'_>) {
         let (api_version, kind_name) = match type_of(node, inherited) {
             Ok(found) => found,
-            Err(fault) => return self.fault(path, None, fault),
+            Err(fault) => return self.fault(path, None, fault, Exposure::Unknown),
         };
         if let Some(items) = list_items(node, kind_name) {
             return self.read_list(
@@ -250,24 +332,23 @@ impl Reader<'_> {
             );
         }
         match known::find(api_version, kind_name) {
-            known::Found::Read(kind) => {
-                let line = self.line(node, path);
-                match key_of(node, kind) {
-                    Ok(key) => match with_type!(kind, T => read_typed::<T>(node, &key)) {
-                        Ok(object) => self.items.push(Item::Object { line, object }),
-                        Err(error) => self.fault(path, Some(key), error.into()),
-                    },
-                    Err(fault) => self.fault(path, None, fault),
-                }
-            }
+            known::Found::Read(kind) => self.read_known(node, path, kind),
             known::Found::NotRead => {}
             known::Found::UnknownVersion(kind) => {
                 let reason = format!(
                     "version {api_version} of {kind_name} is not understood; understood are {}",
                     kind.versions().join(", ")
                 );
-                let key = key_of(node, kind).ok();
-                self.fault(path, key, Fault::new(node, &["apiVersion"], reason));
+                let reason = match api_version.rsplit_once('/').unwrap_or_default().0 {
+                    group if group == kind.group() => reason,
+                    _ => format!("{reason} of group {}", kind.group()),
+                };
+                self.refuse(node, path, kind, Fault::new(node, &["apiVersion"], reason));
+            }
+            known::Found::UnknownSecurityKind => {
+                let reason = format!("{kind_name} is not a kind of {api_version}");
+                let fault = Fault::new(node, &["kind"], reason);
+                self.fault(path, None, fault, Exposure::Unknown);
             }
             known::Found::UnknownKind => {
                 let line = self.line(node, path);
@@ -277,9 +358,41 @@ impl Reader<'_> {
                     object: None,
                     field: None,
                     reason: format!("ignored: kind {kind_name} of {api_version} is not known"),
+                    exposure: Exposure::None,
                 }));
             }
         }
+    }
+
+    fn read_known(&mut self, node: &Node<'_>, path: &[Step], kind: Kind) {
+        let read = match &self.over_budget {
+            Some(error) => Err(Fault {
+                line: error.line.unwrap_or(0),
+                ..Fault::new(node, &[], &error.reason)
+            }),
+            None => key_of(node, kind).and_then(|key| Ok(read(node, &key)?)),
+        };
+        let (object, defects) = match read {
+            Ok(read) => read,
+            Err(fault) => return self.refuse(node, path, kind, fault),
+        };
+        let line = self.line(node, path);
+        self.items.extend(defects.into_iter().map(|defect| {
+            Item::Finding(Finding {
+                severity: Severity::Warning,
+                line,
+                object: Some(object.key()),
+                field: Some(defect.field),
+                reason: defect.reason,
+                exposure: Exposure::None,
+            })
+        }));
+        self.items.push(Item::Object { line, object });
+    }
+
+    fn refuse(&mut self, node: &Node<'_>, path: &[Step], kind: Kind, fault: Fault) {
+        let exposure = Exposure::of(node, kind, &fault);
+        self.fault(path, key_of(node, kind).ok(), fault, exposure);
     }
 
     fn read_list(&mut self, items: &[Node<'_>], path: &mut Vec<Step>, inherited: Inherited<'_>) {
@@ -292,7 +405,13 @@ impl Reader<'_> {
         path.pop();
     }
 
-    fn fault(&mut self, path: &[Step], object: Option<ObjectKey>, fault: Fault) {
+    fn fault(
+        &mut self,
+        path: &[Step],
+        object: Option<ObjectKey>,
+        fault: Fault,
+        exposure: Exposure,
+    ) {
         let line = match self.format {
             Format::Yaml => Some(fault.line).filter(|line| *line > 0),
             Format::Json if self.searches_left == 0 => None,
@@ -309,6 +428,7 @@ impl Reader<'_> {
             object,
             field: fault.field,
             reason: fault.reason,
+            exposure,
         }));
     }
 

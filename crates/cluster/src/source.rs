@@ -89,6 +89,14 @@ impl Iterator for IntoIter {
     }
 }
 
+/// Each object as applied.
+impl FromIterator<Object> for Events {
+    fn from_iter<I: IntoIterator<Item = Object>>(objects: I) -> Self {
+        let applied = |object| Change::Applied(Packed::new(&object));
+        Self(objects.into_iter().map(applied).collect())
+    }
+}
+
 impl IntoIterator for Events {
     type Item = Event;
     type IntoIter = IntoIter;
@@ -105,6 +113,9 @@ pub struct Batch {
     pub events: Events,
     /// All that is wrong at this moment, not only what is new.
     pub problems: Vec<Problem>,
+    /// Whether a security resource of unknown scope may be missing: a file cannot be read and has no valid earlier
+    /// form. It is among the problems.
+    pub incomplete: bool,
 }
 
 /// Why a source could not be opened.

@@ -17,8 +17,10 @@ pub(crate) use json::{from_json, json_line};
 /// No manifest nests deeper; what does is no manifest.
 pub(crate) const MAX_DEPTH: usize = 64;
 
-/// How many nodes the aliases of one document may add to it.
-const MAX_ALIASED_NODES: usize = 100_000;
+/// How many bytes the anchors and aliases of one file may copy.
+pub(crate) const MAX_COPIED_BYTES: usize = 32 << 20;
+/// What a node counts towards that limit, besides its text.
+const NODE_BYTES: usize = 32;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Node<'i> {
@@ -61,14 +63,18 @@ impl<'i> Node<'i> {
         matches!(self.value, Value::Null)
     }
 
+    /// What a copy counts towards [`MAX_COPIED_BYTES`].
     fn size(&self) -> usize {
-        match &self.value {
-            Value::Sequence(items) => 1 + items.iter().map(Self::size).sum::<usize>(),
+        let content = match &self.value {
+            Value::Text(text) => text.len(),
+            Value::Sequence(items) => items.iter().map(Self::size).sum(),
             Value::Mapping(entries) => {
-                1 + entries.iter().map(|(_, node)| node.size()).sum::<usize>()
+                let sizes = entries.iter().map(|(key, node)| key.len() + node.size());
+                sizes.sum()
             }
-            _ => 1,
-        }
+            _ => 0,
+        };
+        NODE_BYTES + content
     }
 }
 
@@ -95,19 +101,39 @@ impl SyntaxError {
     }
 }
 
-/// Reads YAML. One text may hold several documents when they are ended by `...`.
-pub(crate) fn from_yaml(text: &str) -> Result<Vec<Node<'_>>, SyntaxError> {
+/// The documents of a text.
+#[derive(Debug, Default)]
+pub(crate) struct Documents<'i> {
+    pub(crate) nodes: Vec<Node<'i>>,
+    /// Set if anchors and aliases exceeded their budget. The later aliases then read as `[false]`, and the nodes only
+    /// serve to name the objects that are refused.
+    pub(crate) over_budget: Option<SyntaxError>,
+}
+
+/// Reads YAML. One text may hold several documents when they are ended by `...`. What anchors and aliases copy is
+/// subtracted from `budget`.
+pub(crate) fn from_yaml<'i>(
+    text: &'i str,
+    budget: &mut usize,
+) -> Result<Documents<'i>, SyntaxError> {
     let mut options = Options::default();
     options.flow_nesting_limit = MAX_DEPTH;
     options.block_nesting_limit = MAX_DEPTH;
     options.set_emit_comments(false);
-    let mut builder = Builder::default();
+    let mut builder = Builder {
+        documents: Documents::default(),
+        open: Vec::new(),
+        anchors: HashMap::new(),
+        budget,
+    };
     for event in Parser::new_from_str_with_options(text, options) {
         let (event, span) = event.map_err(|error| SyntaxError {
             line: line(error.marker().line()),
             reason: format!("not valid YAML: {}", error.info()),
         })?;
-        builder.event(event, line(span.start.line()).unwrap_or(0))?;
+        builder
+            .event(event, line(span.start.line()).unwrap_or(0))
+            .map_err(|error| builder.documents.over_budget.take().unwrap_or(error))?;
     }
     Ok(builder.documents)
 }
@@ -117,12 +143,11 @@ fn line(line: usize) -> Option<u32> {
 }
 
 /// Puts the parser's events together. A stack of its own instead of recursion.
-#[derive(Default)]
-struct Builder<'i> {
-    documents: Vec<Node<'i>>,
+struct Builder<'i, 'b> {
+    documents: Documents<'i>,
     open: Vec<Open<'i>>,
     anchors: HashMap<usize, Node<'i>>,
-    aliased: usize,
+    budget: &'b mut usize,
 }
 
 /// A collection whose end has not been seen yet.
@@ -147,12 +172,11 @@ enum Key<'i> {
     Merge,
 }
 
-impl<'i> Builder<'i> {
+impl<'i> Builder<'i, '_> {
     fn event(&mut self, event: Event<'i>, line: u32) -> Result<(), SyntaxError> {
         match event {
             Event::DocumentStart(..) => {
                 self.anchors.clear();
-                self.aliased = 0;
                 Ok(())
             }
             Event::Scalar(text, style, anchor, tag) => {
@@ -208,8 +232,11 @@ impl<'i> Builder<'i> {
                 ..
             } => {
                 refuse_duplicates(&entries)?;
-                for merge in merges {
-                    merge_into(&mut entries, merge)?;
+                if !merges.is_empty() {
+                    let mut keys = entries.iter().map(|(key, _)| key.clone()).collect();
+                    for merge in merges {
+                        merge_into(&mut entries, &mut keys, merge)?;
+                    }
                 }
                 Value::Mapping(entries)
             }
@@ -218,20 +245,21 @@ impl<'i> Builder<'i> {
     }
 
     fn alias(&mut self, anchor: usize, line: u32) -> Result<(), SyntaxError> {
-        let Some(node) = self.anchors.get(&anchor) else {
+        let copy = self.charge(line, |builder| {
+            builder.anchors.get(&anchor).map_or(0, Node::size)
+        });
+        if !copy {
+            // No name, label, list item or merge accepts this value.
+            let value = Value::Bool(false);
+            let value = Value::Sequence(vec![Node { line, value }]);
+            return self.place(Node { line, value }, 0);
+        }
+        let Some(node) = self.anchors.get(&anchor).cloned() else {
             return Err(SyntaxError::new(
                 line,
                 "an alias inside of what it stands for",
             ));
         };
-        self.aliased += node.size();
-        if self.aliased > MAX_ALIASED_NODES {
-            return Err(SyntaxError::new(
-                line,
-                format!("aliases expand to more than {MAX_ALIASED_NODES} nodes"),
-            ));
-        }
-        let node = node.clone();
         if self.open.len() + depth(&node) > MAX_DEPTH {
             return Err(SyntaxError::new(
                 line,
@@ -239,6 +267,21 @@ impl<'i> Builder<'i> {
             ));
         }
         self.place(node, 0)
+    }
+
+    /// Subtracts the size of a copy from the budget. Returns whether the copy may be made.
+    fn charge(&mut self, line: u32, size: impl FnOnce(&Self) -> usize) -> bool {
+        if self.documents.over_budget.is_some() {
+            return false;
+        }
+        let left = self.budget.checked_sub(size(self));
+        *self.budget = left.unwrap_or(0);
+        if left.is_none() {
+            let limit = MAX_COPIED_BYTES >> 20;
+            let reason = format!("the file's anchors and aliases expand to more than {limit} MiB");
+            self.documents.over_budget = Some(SyntaxError::new(line, reason));
+        }
+        left.is_some()
     }
 
     fn scalar(
@@ -277,11 +320,11 @@ impl<'i> Builder<'i> {
 
     /// Puts a finished node where it belongs: into the innermost open collection, or out as a document.
     fn place(&mut self, node: Node<'i>, anchor: usize) -> Result<(), SyntaxError> {
-        if anchor != 0 {
+        if anchor != 0 && self.charge(node.line, |_| node.size()) {
             self.anchors.insert(anchor, node.clone());
         }
         match self.open.last_mut().map(|open| &mut open.content) {
-            None => self.documents.push(node),
+            None => self.documents.nodes.push(node),
             Some(Content::Sequence(items)) => items.push(node),
             Some(Content::Mapping {
                 entries,
@@ -324,12 +367,13 @@ fn refuse_duplicates(entries: &[(Cow<'_, str>, Node<'_>)]) -> Result<(), SyntaxE
 
 fn merge_into<'i>(
     entries: &mut Vec<(Cow<'i, str>, Node<'i>)>,
+    keys: &mut HashSet<Cow<'i, str>>,
     from: Node<'i>,
 ) -> Result<(), SyntaxError> {
     match from.value {
         Value::Mapping(more) => {
             for (key, node) in more {
-                if !entries.iter().any(|(present, _)| *present == key) {
+                if keys.insert(key.clone()) {
                     entries.push((key, node));
                 }
             }
@@ -337,7 +381,7 @@ fn merge_into<'i>(
         }
         Value::Sequence(several) => several
             .into_iter()
-            .try_for_each(|one| merge_into(entries, one)),
+            .try_for_each(|one| merge_into(entries, keys, one)),
         _ => Err(SyntaxError::new(
             from.line,
             "<< takes a mapping or a list of mappings",

@@ -3,7 +3,7 @@
 //! try it out on the traffic that they remember; nothing is kept of it here.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use cluster::kinds;
+use cluster::{Kind, Object};
 use http::StatusCode;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use prost::Message as _;
@@ -30,13 +30,13 @@ fn described(index: &Index, body: &[u8]) -> Result<Value, String> {
     if kind["kind"] != "AuthorizationPolicy" {
         return Err(format!("kind is {}, not AuthorizationPolicy", kind["kind"]));
     }
-    let written: kinds::AuthorizationPolicy =
-        serde_json::from_value(kind).map_err(|error| format!("the policy: {error}"))?;
-    let meta = &written.metadata;
-    let (namespace, name) = (
-        named(&meta.namespace, "namespace")?,
-        named(&meta.name, "name")?,
-    );
+    let (namespace, name) = (named(&kind, "namespace")?, named(&kind, "name")?);
+    let written = cluster::read_object(Kind::AuthorizationPolicy, &kind.to_string());
+    let Object::AuthorizationPolicy(written) =
+        written.map_err(|error| format!("the policy: {error}"))?
+    else {
+        unreachable!("broken invariant: an object is read as the kind that was asked for");
+    };
     let read = policy::translate(&written, index.root_namespace());
     let facts = &read.facts;
     let problems: Vec<String> = read.problems.iter().map(ToString::to_string).collect();
@@ -48,7 +48,12 @@ fn described(index: &Index, body: &[u8]) -> Result<Value, String> {
     });
     let waypoint = facts.for_waypoints.as_ref().map(|sent| {
         let keys = || facts.targets.iter().filter_map(|one| one.key.as_ref().ok());
-        let is_whole = |key: &TargetKey| matches!(key, TargetKey::Gateway(_) | TargetKey::Class(_));
+        let is_whole = |key: &TargetKey| {
+            matches!(
+                key,
+                TargetKey::Gateway(_) | TargetKey::Class(_) | TargetKey::Namespace(_)
+            )
+        };
         let services = keys().flat_map(|key| index.services_of(key));
         object!({
             "policy": BASE64.encode(sent.encode_to_vec()),
@@ -65,7 +70,9 @@ fn described(index: &Index, body: &[u8]) -> Result<Value, String> {
     }))
 }
 
-fn named<'t>(text: &'t Option<String>, field: &str) -> Result<&'t str, String> {
-    let text = text.as_deref().filter(|text| !text.is_empty());
+fn named<'t>(object: &'t Value, field: &str) -> Result<&'t str, String> {
+    let text = object["metadata"][field]
+        .as_str()
+        .filter(|text| !text.is_empty());
     text.ok_or_else(|| format!("metadata.{field} is missing"))
 }

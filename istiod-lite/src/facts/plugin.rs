@@ -117,6 +117,8 @@ pub fn read(plugin: &kinds::WasmPlugin, root_namespace: &str) -> Read<Plugin> {
             targets,
             covers: match spec.r#type {
                 Some(PluginType::Network) => Covers::Connections,
+                // The type may be among the unknown keys.
+                None if !spec.unknown_fields.is_empty() => Covers::Connections,
                 _ => Covers::Requests,
             },
             ports,

@@ -1,10 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the index keeps of a PeerAuthentication, and how policies choose workloads.
 
+pub mod damage;
+
 use std::collections::BTreeMap;
 
 use cluster::kinds;
 
+use self::damage::{Damage, summary};
 use super::{Labels, Problem, Read, created};
 
 /// Which workloads a policy is for.
@@ -23,12 +26,6 @@ pub fn reach(selector: Option<&kinds::Selector>, problems: &mut Vec<Problem>) ->
     let Some(selector) = selector else {
         return Reach::All;
     };
-    for field in selector.unknown_fields.keys() {
-        problems.push(Problem::new(
-            format!("spec.selector.{field}"),
-            "is not known; the policy applies as if it were not there",
-        ));
-    }
     if selector.match_labels.is_empty() {
         problems.push(Problem::new(
             "spec.selector",
@@ -50,6 +47,12 @@ pub struct PeerAuthentication {
     pub mode: Mode,
     /// What holds for single ports of the workload.
     pub ports: BTreeMap<u16, Mode>,
+    /// Whether it denies plaintext in its whole namespace whatever other policies say: its selector may be lost.
+    pub overrides: bool,
+    /// Why it is not enforced as written.
+    pub invalid: Option<String>,
+    /// What else is wrong with it.
+    pub remarks: Option<String>,
 }
 
 /// Whether plaintext is accepted.
@@ -65,27 +68,32 @@ pub enum Mode {
     Strict,
 }
 
-/// Reads a PeerAuthentication. A mode that can't be read is STRICT.
+/// Reads a PeerAuthentication. With a misspelt or misplaced key it is STRICT on all ports; a mode that can't be read is
+/// STRICT.
 pub fn read_peer_authentication(peer: &kinds::PeerAuthentication) -> Read<PeerAuthentication> {
     let spec = &peer.spec;
-    let mut problems = Vec::new();
-    for field in spec.unknown_fields.keys() {
-        let effect = if spec.mtls.is_none() {
-            "the mode counts as STRICT"
-        } else {
-            "it is ignored"
-        };
-        problems.push(Problem::new(
-            format!("spec.{field}"),
-            format!("is not known; {effect}"),
-        ));
-    }
-    let mode = match &spec.mtls {
-        Some(mtls) => mode(mtls, "spec.mtls", &mut problems),
-        None if spec.unknown_fields.is_empty() => Mode::Unset,
-        None => Mode::Strict,
-    };
+    let damage = damage(peer);
+    let mut problems = damage.harmless().to_vec();
     let reach = reach(spec.selector.as_ref(), &mut problems);
+    if damage.is_serious() {
+        let overrides = reach == Reach::All && (damage.may_hide_scope() || spec.selector.is_some());
+        let effect = match overrides {
+            true => "plaintext is denied in the policy's whole scope, whatever other policies say",
+            false => "the mode counts as STRICT on all ports",
+        };
+        let facts = PeerAuthentication {
+            created: created(&peer.metadata),
+            reach,
+            mode: Mode::Strict,
+            ports: BTreeMap::new(),
+            overrides,
+            invalid: Some(damage.report(effect, &mut problems)),
+            remarks: None,
+        };
+        return Read { facts, problems };
+    }
+    let mtls = spec.mtls.as_ref();
+    let mode = mtls.map_or(Mode::Unset, |mtls| mode(mtls, "spec.mtls", &mut problems));
     if reach == Reach::All && !spec.port_level_mtls.is_empty() {
         problems.push(Problem::new(
             "spec.portLevelMtls",
@@ -104,9 +112,28 @@ pub fn read_peer_authentication(peer: &kinds::PeerAuthentication) -> Read<PeerAu
             reach,
             mode,
             ports,
+            overrides: false,
+            invalid: None,
+            remarks: (!problems.is_empty()).then(|| summary(&problems)),
         },
         problems,
     }
+}
+
+fn damage(peer: &kinds::PeerAuthentication) -> Damage {
+    let spec = &peer.spec;
+    let mut damage = Damage::new(&peer.metadata, &peer.defects);
+    damage.add_unknown("spec", &spec.unknown_fields);
+    if let Some(selector) = &spec.selector {
+        damage.add_unknown("spec.selector", &selector.unknown_fields);
+    }
+    if let Some(mtls) = &spec.mtls {
+        damage.add_unknown("spec.mtls", &mtls.unknown_fields);
+    }
+    for (port, mtls) in &spec.port_level_mtls {
+        damage.add_unknown(&format!("spec.portLevelMtls[{port}]"), &mtls.unknown_fields);
+    }
+    damage
 }
 
 fn mode_of_port(port: u16, mtls: &kinds::MutualTls, problems: &mut Vec<Problem>) -> Mode {
@@ -123,16 +150,7 @@ fn mode(mtls: &kinds::MutualTls, field: &str, problems: &mut Vec<Problem>) -> Mo
         Some(kinds::MtlsMode::Disable) => Mode::Disable,
         Some(kinds::MtlsMode::Permissive) => Mode::Permissive,
         Some(kinds::MtlsMode::Strict) => Mode::Strict,
-        Some(kinds::MtlsMode::Unset) => Mode::Unset,
-        None if mtls.unknown_fields.is_empty() => Mode::Unset,
-        None => {
-            let known: Vec<&str> = mtls.unknown_fields.keys().map(String::as_str).collect();
-            problems.push(Problem::new(
-                field,
-                format!("has no mode but {}; it counts as STRICT", known.join(", ")),
-            ));
-            Mode::Strict
-        }
+        Some(kinds::MtlsMode::Unset) | None => Mode::Unset,
         Some(kinds::MtlsMode::Unknown(text)) => {
             problems.push(Problem::new(
                 format!("{field}.mode"),

@@ -184,6 +184,7 @@ impl Index {
             conditions: status::ztunnel_accepted(&policy.acceptance)
                 .into_iter()
                 .chain(at_waypoints)
+                .map(|one| status::policies::unless_invalid(one, policy.invalid.as_deref()))
                 .collect(),
             gateways,
             ..Derived::default()
@@ -193,18 +194,22 @@ impl Index {
     fn derive_peer_authentication(&self, name: &NamespacedName) -> Option<Derived> {
         let here = self.world.inhabitants(&name.namespace)?;
         let peer = here.peers.get(&name.name)?;
-        if peer.reach == Reach::All {
-            return None;
-        }
-        let parent = self.parent(&name.namespace, here);
-        let Requirement::ByPort(rules) = peer_authentication::requirement(Some(peer), parent)
-        else {
-            return None;
-        };
         let key = peer_authentication::derived_name(name);
-        let authorization = peer_authentication::authorization(&key, rules);
+        let parent = self.parent(&name.namespace, here);
+        let authorization = match peer_authentication::requirement(Some(peer), parent) {
+            _ if peer.overrides => {
+                let root = &self.mesh.root_namespace;
+                Some(peer_authentication::strict_everywhere(&key, root))
+            }
+            Requirement::ByPort(rules) if peer.reach != Reach::All => {
+                Some(peer_authentication::authorization(&key, rules))
+            }
+            _ => None,
+        };
+        let resource = authorization.map(|one| authorization_resource(&key, &one));
         Some(Derived {
-            resources: vec![authorization_resource(&key, &authorization)],
+            resources: resource.into_iter().collect(),
+            conditions: status::policies::peer_accepted(peer).into_iter().collect(),
             ..Derived::default()
         })
     }

@@ -163,6 +163,11 @@ impl Index {
             }
             _ => {}
         }
+        // The security kinds report theirs together with the effect.
+        if !key.kind.is_security() {
+            let defects = object.defects().iter();
+            problems.extend(defects.map(|defect| Problem::new(&defect.field, &defect.reason)));
+        }
         self.set_problems(&key, problems);
         let standing = Standing::of(object, Carried::of(object)?);
         let before = self.world.standings.insert(key.clone(), standing.clone());

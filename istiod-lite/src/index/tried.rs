@@ -33,7 +33,7 @@ impl Index {
     /// The services that a target stands for alone, as "namespace/host name".
     pub fn services_of(&self, target: &TargetKey) -> Vec<String> {
         match target {
-            TargetKey::Gateway(_) | TargetKey::Class(_) => Vec::new(),
+            TargetKey::Gateway(_) | TargetKey::Class(_) | TargetKey::Namespace(_) => Vec::new(),
             TargetKey::Service(name) => {
                 let host = self.mesh.hostname(&name.namespace, &name.name);
                 vec![format!("{}/{host}", name.namespace)]

@@ -206,6 +206,7 @@ impl Carried {
                 ..Self::default()
             },
             Object::AuthorizationPolicy(o) => conditions(o.status.as_ref()),
+            Object::PeerAuthentication(o) => conditions(o.status.as_ref()),
             Object::RequestAuthentication(o) => conditions(o.status.as_ref()),
             Object::Telemetry(o) => conditions(o.status.as_ref()),
             Object::VirtualService(o) => conditions(o.status.as_ref()),

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the author of a policy with targetRefs is told: whether a waypoint enforces it.
+//! Conditions of security resources: whether a waypoint enforces one, and why one is not enforced as written.
 
-use super::{Condition, Verdict};
+use super::{Condition, Verdict, ztunnel_accepted};
+use crate::{facts::policy::PeerAuthentication, translate::policy::Acceptance};
 
 pub(super) const WAYPOINT_ACCEPTED: &str = "WaypointAccepted";
 
@@ -91,6 +92,26 @@ pub fn waypoint_accepted(
         reason,
         message: said.join("; "),
     })
+}
+
+/// The same condition for a resource that is not enforced as written, if there is a `cause`.
+pub fn unless_invalid(condition: Condition, cause: Option<&str>) -> Condition {
+    match cause {
+        None => condition,
+        Some(cause) => Condition {
+            verdict: Verdict::False,
+            reason: "Invalid",
+            message: cause.to_owned(),
+            ..condition
+        },
+    }
+}
+
+/// The condition of a PeerAuthentication. One that is enforced as written has none, as in Istio.
+pub fn peer_accepted(peer: &PeerAuthentication) -> Option<Condition> {
+    let message = peer.invalid.as_ref().or(peer.remarks.as_ref())?;
+    let condition = ztunnel_accepted(&Acceptance::Stricter(message.clone()))?;
+    Some(unless_invalid(condition, peer.invalid.as_deref()))
 }
 
 #[cfg(test)]

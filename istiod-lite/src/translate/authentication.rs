@@ -2,7 +2,8 @@
 //! A RequestAuthentication as waypoints verify tokens by it.
 //!
 //! ztunnel sees no tokens: one that chooses workloads is enforced by nobody, and its author is told. A rule that can't be
-//! taken as written refuses the tokens of its issuer.
+//! taken as written refuses the tokens of its issuer. A misspelt or misplaced key denies every request to its targets: the
+//! waypoint might not find a token that it should refuse, or pass on a forged claim header.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,9 +12,9 @@ use cluster::kinds;
 use http::HeaderName;
 use proto::waypoint as wire;
 
-use super::policy::{Target, targets};
+use super::policy::{Target, may_be_lost, targets};
 use super::route::fraction;
-use crate::facts::{Problem, Read};
+use crate::facts::{Problem, Read, policy::damage::Damage};
 
 /// A RequestAuthentication, as far as waypoints are concerned.
 #[derive(Debug, Clone, PartialEq)]
@@ -24,6 +25,10 @@ pub struct Authentication {
     pub rules: Vec<Rule>,
     /// What is not done as it is written.
     pub faults: Vec<Problem>,
+    /// Why it is not enforced as written.
+    pub invalid: Option<String>,
+    /// The policy that then denies everything to its targets.
+    pub denial: Option<wire::Policy>,
 }
 
 /// Whose tokens are taken.
@@ -93,20 +98,39 @@ pub fn translate(
     let spec = &written.spec;
     let meta = &written.metadata;
     let namespace = meta.namespace.as_deref().unwrap_or_default();
-    let mut problems = Vec::new();
-    let mut report = |field: String, reason: &str| problems.push(Problem::new(field, reason));
-    for field in spec.unknown_fields.keys() {
-        report(format!("spec.{field}"), "is not known; it is ignored");
-    }
-    if spec.selector.is_some() || spec.target_ref.is_none() && spec.target_refs.is_empty() {
-        report(
-            "spec".into(),
-            "is for workloads, whose nodes see no tokens: nothing enforces it; targetRefs name what waypoints serve",
-        );
-    }
+    let name = meta.name.as_deref().unwrap_or_default();
+    let damage = damage(written);
+    let mut problems = damage.harmless().to_vec();
     let references = (spec.target_ref.as_ref(), spec.target_refs.as_slice());
-    let targets = targets(references, namespace, root_namespace, &mut problems);
-    let of = format!("{namespace}/{}", meta.name.as_deref().unwrap_or_default());
+    let mut targets = targets(references, namespace, root_namespace, &mut problems);
+    if damage.is_serious() && may_be_lost(&targets, spec.selector.as_ref(), &damage) {
+        targets.push(Target::namespace(namespace));
+    }
+    if spec.selector.is_some() || targets.is_empty() {
+        problems.push(Problem::new(
+            "spec",
+            "is for workloads, whose nodes see no tokens: nothing enforces it; targetRefs name what waypoints serve",
+        ));
+    }
+    if damage.is_serious() {
+        let faults = problems.clone();
+        let effect = "waypoints deny every request that it may be for";
+        let facts = Authentication {
+            targets,
+            rules: Vec::new(),
+            faults,
+            invalid: Some(damage.report(effect, &mut problems)),
+            denial: Some(wire::Policy {
+                namespace: namespace.to_owned(),
+                name: format!("invalid_request_authentication_{name}"),
+                action: wire::PolicyAction::Deny.into(),
+                rules: vec![wire::PolicyRule::default()],
+                ..wire::Policy::default()
+            }),
+        };
+        return Read { facts, problems };
+    }
+    let of = format!("{namespace}/{name}");
     let rules = spec.jwt_rules.iter().enumerate().map(|(index, written)| {
         let path = format!("spec.jwtRules[{index}]");
         rule(written, &path, &of, &mut problems)
@@ -118,22 +142,38 @@ pub fn translate(
             targets,
             rules,
             faults,
+            invalid: None,
+            denial: None,
         },
         problems,
     }
 }
 
+/// A field of a rule that Istio's control plane does not look at either.
+const PRESENCE: &str = "presence";
+
+fn damage(written: &kinds::RequestAuthentication) -> Damage {
+    let spec = &written.spec;
+    let mut damage = Damage::new(&written.metadata, &written.defects);
+    damage.add_unknown("spec", &spec.unknown_fields);
+    if let Some(selector) = &spec.selector {
+        damage.add_unknown("spec.selector", &selector.unknown_fields);
+    }
+    for (index, rule) in spec.jwt_rules.iter().enumerate() {
+        let unknown = rule.unknown_fields.iter();
+        let unknown = unknown.filter(|(key, _)| *key != PRESENCE);
+        damage.add_unknown(&format!("spec.jwtRules[{index}]"), unknown);
+    }
+    damage
+}
+
 fn rule(written: &kinds::JwtRule, path: &str, of: &str, problems: &mut Vec<Problem>) -> Rule {
     let mut faults = Vec::new();
-    for field in written.unknown_fields.keys() {
-        match field.as_str() {
-            // Istio's control plane doesn't look at it either.
-            "presence" => problems.push(Problem::new(
-                format!("{path}.{field}"),
-                "is not looked at: a policy can ask for a token",
-            )),
-            _ => faults.push((field.clone(), "is not known".to_owned())),
-        }
+    if written.unknown_fields.contains_key(PRESENCE) {
+        problems.push(Problem::new(
+            format!("{path}.{PRESENCE}"),
+            "is not looked at: a policy can ask for a token",
+        ));
     }
     let timeout = match written.timeout.as_deref().map(fraction) {
         None => PATIENCE,

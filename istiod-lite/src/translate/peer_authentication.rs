@@ -100,6 +100,18 @@ pub fn authorization(name: &NamespacedName, rules: Vec<wire::Rule>) -> wire::Aut
     }
 }
 
+/// Denies plaintext in a whole namespace, or in the mesh for the root namespace.
+pub fn strict_everywhere(name: &NamespacedName, root_namespace: &str) -> wire::Authorization {
+    let scope = match *name.namespace == *root_namespace {
+        true => wire::Scope::Global,
+        false => wire::Scope::Namespace,
+    };
+    wire::Authorization {
+        scope: scope.into(),
+        ..authorization(name, static_strict())
+    }
+}
+
 /// Denies plaintext on every port.
 pub fn static_strict() -> Vec<wire::Rule> {
     vec![wire::Rule {
@@ -155,6 +167,9 @@ mod tests {
 
     fn peer(mode: Mode, ports: &[(u16, Mode)]) -> PeerAuthentication {
         PeerAuthentication {
+            overrides: false,
+            invalid: None,
+            remarks: None,
             created: None,
             reach: Reach::All,
             mode,

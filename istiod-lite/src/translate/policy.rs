@@ -12,8 +12,9 @@
 //!
 //! So a DENY rule of HTTP attributes alone denies every connection in its scope,
 //! as it does at a sidecar for traffic that isn't HTTP; the condition on the policy
-//! says so. An action that can't be read counts as an ALLOW without rules.
+//! says so. A key that concerns the whole policy is handled by [`fail_closed`].
 
+mod fail_closed;
 mod matching;
 mod targets;
 mod values;
@@ -23,11 +24,11 @@ use cluster::kinds;
 use proto::{security as wire, waypoint as wp};
 
 use self::matching::Entry;
-pub(in crate::translate) use self::targets::targets;
 pub use self::targets::{Target, TargetKey};
+pub(in crate::translate) use self::targets::{may_be_lost, targets};
 use crate::facts::{
     Problem, Read, annotation,
-    policy::{Reach, reach},
+    policy::{Reach, damage::summary, reach},
 };
 use crate::wellknown;
 
@@ -46,6 +47,8 @@ pub struct Policy {
     pub for_waypoints: Option<wp::Policy>,
     /// What waypoints enforce more strictly than it is written, and why.
     pub stricter: Option<String>,
+    /// Why another policy is enforced in its place.
+    pub invalid: Option<String>,
 }
 
 /// How far ztunnel enforces a policy.
@@ -73,8 +76,39 @@ impl Policy {
 
 /// Translates a policy.
 pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> Read<Policy> {
+    let damage = fail_closed::damage(policy);
+    if !damage.is_serious() {
+        return translate_intact(policy, root_namespace, damage.harmless());
+    }
+    let (substitute, effect) = fail_closed::substitute(policy, &damage);
+    let Read {
+        mut facts,
+        mut problems,
+    } = translate_intact(&substitute, root_namespace, damage.harmless());
+    let mut scope = "where it applies";
+    if may_be_lost(&facts.targets, policy.spec.selector.as_ref(), &damage) {
+        let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+        facts.targets.push(Target::namespace(namespace));
+        facts.for_waypoints = Some(waypoint::policy(&substitute).0);
+        scope = match namespace == root_namespace {
+            true => "in the whole mesh",
+            false => "in its whole namespace",
+        };
+    }
+    facts.invalid = Some(damage.report(&format!("{effect} {scope}"), &mut problems));
+    Read { facts, problems }
+}
+
+/// Translates a policy whose action and scope are not in doubt. `remarks` are added to its problems and its status.
+fn translate_intact(
+    policy: &kinds::AuthorizationPolicy,
+    root_namespace: &str,
+    remarks: &[Problem],
+) -> Read<Policy> {
     let spec = &policy.spec;
     let mut problems = structure_problems(spec);
+    problems.extend_from_slice(remarks);
+    let remarks = (!problems.is_empty()).then(|| summary(&problems));
     let targeted = spec.target_ref.is_some() || !spec.target_refs.is_empty();
     if targeted && spec.selector.is_none() {
         let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
@@ -92,6 +126,8 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> R
                 fields.join(", ")
             )
         });
+        let stricter = stricter.into_iter().chain(remarks);
+        let stricter = stricter.reduce(|first, second| format!("{first}; {second}"));
         problems.extend(unread);
         let facts = Policy {
             reach: Reach::All,
@@ -100,6 +136,7 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> R
             targets,
             for_waypoints: Some(message),
             stricter,
+            invalid: None,
         };
         return Read { facts, problems };
     }
@@ -113,6 +150,7 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> R
             targets: Vec::new(),
             for_waypoints: None,
             stricter: None,
+            invalid: None,
         };
         return Read { facts, problems };
     }
@@ -120,10 +158,9 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> R
         Some(kinds::Action::Deny) => wire::Action::Deny,
         _ => wire::Action::Allow,
     };
-    let readable = !matches!(spec.action, Some(kinds::Action::Unknown(_)));
     let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
-    let rules = if readable { spec.rules.as_slice() } else { &[] };
-    let compiled = compile(rules, action, namespace);
+    let compiled = compile(&spec.rules, action, namespace);
+    let acceptance = acceptance(action, &compiled, remarks);
     let authorization = wire::Authorization {
         name: policy.metadata.name.clone().unwrap_or_default(),
         namespace: namespace.to_owned(),
@@ -138,11 +175,6 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> R
         dry_run: is_true(annotation(&policy.metadata, wellknown::DRY_RUN)),
         ..wire::Authorization::default()
     };
-    let acceptance = if readable {
-        acceptance(action, &compiled.attributes, !compiled.problems.is_empty())
-    } else {
-        Acceptance::Stricter("its action is not known: the policy allows nothing".to_owned())
-    };
     problems.extend(compiled.problems);
     Read {
         facts: Policy {
@@ -152,6 +184,7 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> R
             targets: Vec::new(),
             for_waypoints: None,
             stricter: None,
+            invalid: None,
         },
         problems,
     }
@@ -175,9 +208,6 @@ fn is_true(text: Option<&str>) -> bool {
 fn structure_problems(spec: &kinds::AuthorizationPolicySpec) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut report = |field: String, reason: &str| problems.push(Problem::new(field, reason));
-    for field in spec.unknown_fields.keys() {
-        report(format!("spec.{field}"), "is not known; it is ignored");
-    }
     let targets = [
         spec.selector.is_some(),
         spec.target_ref.is_some(),
@@ -190,10 +220,6 @@ fn structure_problems(spec: &kinds::AuthorizationPolicySpec) -> Vec<Problem> {
         );
     }
     match &spec.action {
-        Some(kinds::Action::Unknown(text)) => report(
-            "spec.action".into(),
-            &format!("{text:?} is none of ALLOW, DENY, AUDIT, CUSTOM; the policy allows nothing"),
-        ),
         Some(kinds::Action::Deny) if spec.rules.is_empty() => {
             report(
                 "spec.rules".into(),
@@ -214,7 +240,8 @@ fn structure_problems(spec: &kinds::AuthorizationPolicySpec) -> Vec<Problem> {
     problems
 }
 
-fn acceptance(action: wire::Action, attributes: &[String], unreadable: bool) -> Acceptance {
+fn acceptance(action: wire::Action, compiled: &Compiled, remarks: Option<String>) -> Acceptance {
+    let attributes = &compiled.attributes;
     let effect = match action {
         wire::Action::Allow => "rules that use them allow nothing",
         wire::Action::Deny => "rules that use them deny whatever their other conditions match",
@@ -226,9 +253,10 @@ fn acceptance(action: wire::Action, attributes: &[String], unreadable: bool) -> 
             attributes.join(", ")
         ));
     }
-    if unreadable {
-        reasons.push(format!("some values can't be read: {effect}"));
+    if !compiled.problems.is_empty() {
+        reasons.push(summary(&compiled.problems));
     }
+    reasons.extend(remarks);
     if reasons.is_empty() {
         Acceptance::Accepted
     } else {

@@ -137,7 +137,7 @@ spec:
     outputClaimToHeaders: [{header: x-sub, claim: sub}]
     spaceDelimitedClaims: [roles]
   - {issuer: https://fetched, jwksUri: "https://fetched/keys"}
-  - {issuer: https://misspelt, jwks: '{"keys": []}', audience: [app]}
+  - {issuer: https://bad-header, jwks: '{"keys": []}', outputPayloadToHeader: "a b"}
 ---
 apiVersion: security.istio.io/v1
 kind: RequestAuthentication

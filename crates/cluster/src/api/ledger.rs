@@ -2,14 +2,15 @@
 //! What has been heard of each object and what of that has been told: reports of followers in, batches out. Pure.
 //!
 //! Nothing is told before all kinds have been heard of once, so that the first batch is the whole state. An object whose
-//! present form can't be read keeps its last good one; only the server's word takes an object away.
+//! present form can't be read keeps its last good one; only the server's word takes an object away. A security
+//! resource without a good form is published as its placeholder.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 
 use crate::object::{Kind, ObjectKey};
 use crate::packed::{Fingerprint, Packed};
-use crate::parse::Finding;
+use crate::parse::{Exposure, Finding};
 use crate::problem::{self, Problem, Severity};
 use crate::source::{Batch, Events};
 
@@ -127,11 +128,16 @@ impl Ledger {
             object,
             field,
             reason,
+            exposure,
             ..
         } = finding;
         match object {
             Some(key) => {
-                self.seen(&key);
+                if self.seen(&key).good.is_none()
+                    && let Exposure::Policy(placeholder) = exposure
+                {
+                    self.news.insert(key.clone(), Some(placeholder));
+                }
                 let problem = problem(severity, Some(key.clone()), field, reason);
                 self.broken.insert(key, problem);
             }
@@ -201,7 +207,11 @@ impl Ledger {
             return None;
         }
         self.told_problems = Some(problems.clone());
-        Some(Batch { events, problems })
+        Some(Batch {
+            events,
+            problems,
+            incomplete: false,
+        })
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
+use super::Defect;
 use super::described::described;
 use super::open_enum::open_enum;
 use super::policy::{PolicyStatus, Selector, TargetReference, UnknownFields};
@@ -21,6 +22,8 @@ macro_rules! object {
             pub spec: $spec,
             #[serde(default, skip_serializing_if = "Option::is_none")]
             pub status: Option<PolicyStatus>,
+            #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+            pub defects: Vec<Defect>,
         }
     };
 }
@@ -145,6 +148,7 @@ pub struct RequestAuthenticationSpec {
 pub struct JwtRule {
     pub issuer: String,
     pub audiences: Vec<String>,
+    #[serde(alias = "jwks_uri")]
     pub jwks_uri: Option<String>,
     pub jwks: Option<String>,
     pub from_headers: Vec<JwtHeader>,

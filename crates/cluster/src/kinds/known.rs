@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Which kinds are read, which are known but not read yet, and which nobody knows.
 
-use crate::object::Kind;
+use crate::object::{Kind, SECURITY_GROUP};
 
 /// What a kind is to us.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,6 +11,8 @@ pub(crate) enum Found {
     NotRead,
     /// A kind that is read, in a version that is not understood.
     UnknownVersion(Kind),
+    /// An unknown kind in the group of the security kinds: probably one of them, misspelt.
+    UnknownSecurityKind,
     UnknownKind,
 }
 
@@ -100,6 +102,15 @@ pub(crate) fn find(api_version: &str, name: &str) -> Found {
             .any(|(known, names)| *known == group && names.contains(&name)) =>
         {
             Found::NotRead
+        }
+        // A security resource under a mistyped group must not pass for another product's kind.
+        None if group.is_empty() || group.contains("istio") || group.starts_with("security.") => {
+            let mut security = Kind::ALL.iter().filter(|kind| kind.is_security());
+            match security.find(|kind| kind.as_str() == name) {
+                Some(kind) => Found::UnknownVersion(*kind),
+                None if group == SECURITY_GROUP => Found::UnknownSecurityKind,
+                None => Found::UnknownKind,
+            }
         }
         None => Found::UnknownKind,
     }

@@ -6,6 +6,7 @@
 //! where the objects are used, never here.
 
 mod backend_tls;
+mod defect;
 mod described;
 pub mod destination_rule;
 pub mod extension;
@@ -20,6 +21,7 @@ pub mod virtual_service;
 #[cfg(test)]
 mod definitions;
 
+pub use defect::{Defect, Loss};
 pub use destination_rule::DestinationRule;
 pub use extension::{JwtRule, RequestAuthentication, Telemetry, WasmPlugin};
 

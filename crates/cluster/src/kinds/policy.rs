@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use serde::{Deserialize, Serialize};
 
+use super::Defect;
 use super::described::described;
 use super::open_enum::open_enum;
 
@@ -22,6 +23,8 @@ pub struct AuthorizationPolicy {
     pub spec: AuthorizationPolicySpec,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<PolicyStatus>,
+    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    pub defects: Vec<Defect>,
 }
 
 open_enum! {
@@ -170,6 +173,8 @@ pub struct PeerAuthentication {
     pub spec: PeerAuthenticationSpec,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<PolicyStatus>,
+    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    pub defects: Vec<Defect>,
 }
 
 open_enum! {

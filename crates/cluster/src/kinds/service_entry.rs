@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use serde::{Deserialize, Serialize};
 
+use super::Defect;
 use super::described::described;
 use super::open_enum::open_enum;
 
@@ -17,6 +18,8 @@ pub struct ServiceEntry {
     pub spec: ServiceEntrySpec,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<ServiceEntryStatus>,
+    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    pub defects: Vec<Defect>,
 }
 
 open_enum! {
@@ -109,6 +112,8 @@ pub struct WorkloadEntry {
     pub spec: WorkloadEntrySpec,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<WorkloadEntryStatus>,
+    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    pub defects: Vec<Defect>,
 }
 
 described! {

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
+use super::Defect;
 use super::described::described;
 use super::open_enum::open_enum;
 use super::policy::{PolicyStatus, UnknownFields};
@@ -21,6 +22,8 @@ pub struct VirtualService {
     pub spec: VirtualServiceSpec,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<PolicyStatus>,
+    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    pub defects: Vec<Defect>,
 }
 
 open_enum! {

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use xxhash_rust::xxh64::xxh64;
 
 use super::Contents;
-use crate::object::ObjectKey;
+use crate::object::{Kind, ObjectKey};
 use crate::packed::Packed;
-use crate::parse::{self, Finding, Format, Item};
+use crate::parse::{self, Exposure, Finding, Format, Item};
 use crate::problem::{Problem, Severity};
+use crate::tree::MAX_COPIED_BYTES;
 
 /// Problems beyond these are counted, not listed.
 pub(super) const MAX_PROBLEMS_PER_FILE: usize = 100;
@@ -23,13 +24,27 @@ pub(super) struct File {
     objects: Box<[(Arc<ObjectKey>, Definition)]>,
     pub(super) problems: Vec<Problem>,
     /// What each document's text was found to say, so that one changed pod in a file of thousands costs one pod.
-    parsed: Box<[(u64, Arc<[Piece]>)]>,
+    parsed: Box<[(u64, Parsed)]>,
+    /// Whether a part of unknown scope is broken, and the file has no valid earlier form to stand in for it.
+    pub(super) incomplete: bool,
+    /// Whether anything was refused.
+    pub(super) broken: bool,
+}
+
+/// One document.
+#[derive(Clone, Debug)]
+struct Parsed {
+    pieces: Arc<[Piece]>,
+    /// What its anchors and aliases took from the file's budget.
+    copied_bytes: usize,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Definition {
     pub(super) line: Option<u32>,
     pub(super) object: Packed,
+    /// Whether the object stands in for a security resource that has no valid form.
+    is_placeholder: bool,
 }
 
 /// What is kept of an [`Item`].
@@ -57,11 +72,40 @@ impl From<Item> for Piece {
 }
 
 impl File {
+    /// A file that defined these objects before a restart.
+    pub(super) fn restored(objects: Vec<Packed>) -> Self {
+        let definitions = objects.into_iter().map(|object| {
+            let key = Arc::new(object.unpack().key());
+            let definition = Definition {
+                line: None,
+                object,
+                is_placeholder: false,
+            };
+            (key, definition)
+        });
+        let mut objects: Box<[_]> = definitions.collect();
+        objects.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        Self {
+            objects,
+            ..Self::default()
+        }
+    }
+
+    /// The objects to restore if the file is broken after a restart.
+    pub(super) fn last_valid(&self) -> impl Iterator<Item = (Kind, &Packed)> {
+        let valid = self.definitions().filter(|(_, one)| !one.is_placeholder);
+        let valid = valid.filter(|_| !self.incomplete);
+        valid.map(|(key, definition)| (key.kind, &definition.object))
+    }
+
     pub(super) fn read(path: &Path, contents: Contents, old: &Self) -> Self {
         let mut reading = Reading {
             old,
             objects: HashMap::new(),
             parsed: HashMap::new(),
+            alias_budget: MAX_COPIED_BYTES,
+            placeholders: Vec::new(),
+            unknown_scope: false,
             report: Report {
                 path,
                 problems: Vec::new(),
@@ -75,9 +119,11 @@ impl File {
                     .report
                     .add(Severity::Error, None, None, None, reason);
                 reading.parsed.extend(old.parsed.iter().cloned());
+                reading.unknown_scope = true;
                 Kept::All
             }
         };
+        let broken = !matches!(&kept, Kept::These(keys) if keys.is_empty());
         let kept: Vec<(&Arc<ObjectKey>, &Definition)> = match &kept {
             Kept::All => old.definitions().collect(),
             Kept::These(keys) => {
@@ -91,7 +137,16 @@ impl File {
                 .entry(Arc::clone(key))
                 .or_insert_with(|| definition.clone());
         }
-        reading.finish()
+        for (key, placeholder) in std::mem::take(&mut reading.placeholders) {
+            let present = reading.objects.get(&key);
+            if present.is_none_or(|present| present.is_placeholder) {
+                reading.objects.insert(Arc::new(key), placeholder);
+            }
+        }
+        Self {
+            broken,
+            ..reading.finish()
+        }
     }
 
     pub(super) fn definitions(&self) -> impl Iterator<Item = (&Arc<ObjectKey>, &Definition)> {
@@ -116,7 +171,7 @@ impl File {
         Some((key, definition))
     }
 
-    fn parsed(&self, hash: u64) -> Option<&Arc<[Piece]>> {
+    fn parsed(&self, hash: u64) -> Option<&Parsed> {
         let found = self.parsed.binary_search_by_key(&hash, |(known, _)| *known);
         Some(&self.parsed[found.ok()?].1)
     }
@@ -126,7 +181,10 @@ impl File {
 struct Reading<'a> {
     old: &'a File,
     objects: HashMap<Arc<ObjectKey>, Definition>,
-    parsed: HashMap<u64, Arc<[Piece]>>,
+    parsed: HashMap<u64, Parsed>,
+    alias_budget: usize,
+    placeholders: Vec<(ObjectKey, Definition)>,
+    unknown_scope: bool,
     report: Report<'a>,
 }
 
@@ -141,7 +199,14 @@ impl Reading<'_> {
                     Piece::Object { line, key, object } => {
                         let line = line.map(|line| line + document.lines_before);
                         let object = object.clone();
-                        self.define(key, Definition { line, object });
+                        self.define(
+                            key,
+                            Definition {
+                                line,
+                                object,
+                                is_placeholder: false,
+                            },
+                        );
                     }
                     Piece::Finding(finding) => {
                         self.report.finding(finding, document.lines_before);
@@ -149,6 +214,7 @@ impl Reading<'_> {
                             unclear |= finding.object.is_none();
                             kept.extend(finding.object.clone());
                         }
+                        self.note_exposure(finding);
                     }
                 }
             }
@@ -160,21 +226,37 @@ impl Reading<'_> {
         }
     }
 
+    fn note_exposure(&mut self, finding: &Finding) {
+        self.unknown_scope |= finding.exposure == Exposure::Unknown;
+        if let (Some(key), Exposure::Policy(object)) = (&finding.object, &finding.exposure) {
+            let placeholder = Definition {
+                line: None,
+                object: object.clone(),
+                is_placeholder: true,
+            };
+            self.placeholders.push((key.clone(), placeholder));
+        }
+    }
+
     /// Parses a document, unless its text was parsed before.
     fn parse(&mut self, text: &str, format: Format) -> Arc<[Piece]> {
         let hash = xxh64(text.as_bytes(), 0);
         let known = self.parsed.get(&hash).or_else(|| self.old.parsed(hash));
-        let pieces = known.map_or_else(
-            || {
-                parse::parse(text, format)
-                    .into_iter()
-                    .map(Piece::from)
-                    .collect()
-            },
-            Arc::clone,
-        );
-        self.parsed.insert(hash, Arc::clone(&pieces));
-        pieces
+        let known = known.filter(|known| known.copied_bytes <= self.alias_budget);
+        let parsed = known.cloned().unwrap_or_else(|| {
+            let mut left = self.alias_budget;
+            let items = parse::parse_within(text, format, &mut left);
+            Parsed {
+                pieces: items.into_iter().map(Piece::from).collect(),
+                copied_bytes: self.alias_budget - left,
+            }
+        });
+        self.alias_budget -= parsed.copied_bytes;
+        // Once the budget is spent, the result depends on the file's other documents.
+        if self.alias_budget > 0 {
+            self.parsed.insert(hash, parsed.clone());
+        }
+        parsed.pieces
     }
 
     /// Adds a definition unless the file has one of that object already.
@@ -202,6 +284,8 @@ impl Reading<'_> {
             objects,
             problems: self.report.finish(),
             parsed,
+            incomplete: self.unknown_scope && self.old.last_valid().next().is_none(),
+            broken: false,
         }
     }
 }

@@ -132,14 +132,14 @@ fn a_broken_document_keeps_what_it_said_and_the_rest_goes_on() {
         )
         .batch();
     // Broken inside: the object is known by name.
-    let broken = pod("b", "2").replace("\"2\"", "2");
+    let broken = pod("b", "2").replace("  labels:\n    v: \"2\"", "spec:\n  nodeName: 2");
     check.read("x.yaml", &format!("{}---\n{broken}---\n", pod("a", "2")));
     assert_eq!(
         check.batch(),
         [
             "-c",
             "+a=2",
-            "!x.yaml:13: Pod default/b: metadata.labels.v: expected a string, found integer `2`"
+            "!x.yaml:13: Pod default/b: spec.nodeName: expected a string, found integer `2`"
         ]
     );
     // Broken as YAML: nobody knows what it speaks of, so nothing is taken back.
@@ -177,7 +177,7 @@ fn a_file_that_cannot_be_read_keeps_everything() {
 #[test]
 fn lines_stay_right_when_only_other_documents_change() {
     let mut check = Check::new();
-    let broken = pod("b", "1").replace("\"1\"", "1");
+    let broken = pod("b", "1").replace("  labels:\n    v: \"1\"", "spec:\n  nodeName: 1");
     check
         .read("x.yaml", &format!("{}---\n{broken}", pod("a", "1")))
         .batch();
@@ -187,7 +187,7 @@ fn lines_stay_right_when_only_other_documents_change() {
     );
     assert_eq!(
         check.batch(),
-        ["!x.yaml:14: Pod default/b: metadata.labels.v: expected a string, found integer `1`"]
+        ["!x.yaml:14: Pod default/b: spec.nodeName: expected a string, found integer `1`"]
     );
 }
 

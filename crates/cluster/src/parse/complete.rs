@@ -6,19 +6,30 @@ use std::any::Any;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use xxhash_rust::xxh64::xxh64;
 
-use crate::decode::{DecodeError, decode};
-use crate::kinds::Pod;
+use super::{defects, repair};
+use crate::decode::{DecodeError, decode_noting_ignored};
+use crate::kinds::{Defect, Pod};
 use crate::object::{Object, ObjectKey, Resource};
 use crate::tree::Node;
 
+/// Returns the object, and what of it is not held as it was written. Only the spec can cause an error.
 pub(super) fn read_typed<T: Resource>(
     node: &Node<'_>,
     key: &ObjectKey,
-) -> Result<Object, DecodeError> {
-    let mut object: T = decode(node)?;
+) -> Result<(Object, Vec<Defect>), DecodeError> {
+    let mut found = Vec::new();
+    let (mut object, ignored) = decode_noting_ignored::<T>(node)
+        .or_else(|_| decode_noting_ignored(&repair::repaired::<T>(node, &mut found)))?;
+    found.extend(defects::unknown_keys(key.kind, ignored));
+    if key.kind.is_security() {
+        found.extend(defects::null_labels(node));
+    }
+    if let Some(policy) = (&mut object as &mut dyn Any).downcast_mut() {
+        defects::mark_empty_clauses(policy, node);
+    }
     complete(object.metadata_mut(), key);
     drop_unread(&mut object);
-    Ok(object.into_object())
+    Ok((object.into_object(), found))
 }
 
 /// Fills in what an API server would, and drops bookkeeping that nobody reads.

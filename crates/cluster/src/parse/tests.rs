@@ -102,8 +102,8 @@ fn mistakes_are_named_by_line_object_and_field() {
             "7: Service default/web: spec.ports[0].port: expected an integer, found string \"http\"",
         ),
         (
-            "apiVersion: v1\nkind: Pod\nmetadata:\n  name: web\n  labels:\n    a.b/c: 1\n",
-            "6: Pod default/web: metadata.labels[\"a.b/c\"]: expected a string, found integer `1`",
+            "apiVersion: v1\nkind: Pod\nmetadata:\n  name: web\nspec:\n  nodeSelector: {a.b/c: 1}\n",
+            "6: Pod default/web: spec.nodeSelector[\"a.b/c\"]: expected a string, found integer `1`",
         ),
         (
             "apiVersion: security.istio.io/v7\nkind: AuthorizationPolicy\nmetadata: {name: p}\n",

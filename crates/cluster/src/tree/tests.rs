@@ -4,6 +4,11 @@ use proptest::prelude::*;
 
 use super::*;
 
+fn from_yaml(text: &str) -> Result<Vec<Node<'_>>, SyntaxError> {
+    let documents = super::from_yaml(text, &mut { MAX_COPIED_BYTES })?;
+    documents.over_budget.map_or(Ok(documents.nodes), Err)
+}
+
 fn yaml(text: &str) -> Result<serde_json::Value, SyntaxError> {
     let documents = from_yaml(text)?;
     assert_eq!(documents.len(), 1, "{text}");

@@ -140,6 +140,6 @@ impl Index {
 fn namespace_of(key: &TargetKey) -> Option<&str> {
     match key {
         TargetKey::Service(name) | TargetKey::Entry(name) => Some(&name.namespace),
-        TargetKey::Gateway(_) | TargetKey::Class(_) => None,
+        TargetKey::Gateway(_) | TargetKey::Class(_) | TargetKey::Namespace(_) => None,
     }
 }

@@ -23,12 +23,29 @@ use crate::{
 impl Index {
     /// The policies that are for something, by name.
     pub(super) fn policies_for(&self, target: &TargetKey) -> Vec<wire::Policy> {
-        let names = self.world.policies_by_target.get(target);
-        let messages = names.into_iter().flatten().filter_map(|name| {
-            let here = self.world.inhabitants(&name.namespace)?;
+        let namespace = TargetKey::Namespace(match target {
+            TargetKey::Gateway(name) | TargetKey::Service(name) | TargetKey::Entry(name) => {
+                name.namespace.to_string()
+            }
+            TargetKey::Class(_) => self.mesh.root_namespace.clone(),
+            TargetKey::Namespace(namespace) => namespace.clone(),
+        });
+        let (world, keys) = (&self.world, [target, &namespace]);
+        let names = keys
+            .iter()
+            .filter_map(|key| world.policies_by_target.get(key));
+        let policies = names.flatten().filter_map(|name| {
+            let here = world.inhabitants(&name.namespace)?;
             here.policies.get(&name.name)?.for_waypoints.clone()
         });
-        messages.collect()
+        let names = keys
+            .iter()
+            .filter_map(|key| world.authentications_by_target.get(key));
+        let denials = names.flatten().filter_map(|name| {
+            let here = world.inhabitants(&name.namespace)?;
+            here.authentications.get(&name.name)?.denial.clone()
+        });
+        policies.chain(denials).collect()
     }
 
     /// The rules of tokens that are for something, by the names of their objects.
@@ -119,6 +136,8 @@ impl Index {
             )),
             targets => policies::waypoint_accepted(targets, said.as_deref(), None),
         };
+        let invalid = written.invalid.as_deref();
+        let condition = condition.map(|condition| policies::unless_invalid(condition, invalid));
         Some(Derived {
             conditions: condition.into_iter().collect(),
             gateways,
@@ -152,6 +171,7 @@ impl Index {
                 return Found::Bound(name.clone());
             }
             TargetKey::Class(_) => return Found::Missing,
+            TargetKey::Namespace(namespace) => return Found::Bound(namespace.clone()),
             TargetKey::Gateway(name) => {
                 gateways.push(name.clone());
                 return match self.world.gateway(name) {

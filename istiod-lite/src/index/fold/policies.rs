@@ -159,8 +159,26 @@ impl Index {
                     self.dirty.extend(gateways.map(Subject::Waypoint));
                     continue;
                 }
+                TargetKey::Namespace(namespace) => {
+                    self.mark_namespace_at_waypoints(namespace);
+                    continue;
+                }
             };
             self.dirty.insert(subject);
+        }
+    }
+
+    /// Marks all that [`TargetKey::Namespace`] covers.
+    fn mark_namespace_at_waypoints(&mut self, namespace: &str) {
+        let is_root = namespace == self.mesh.root_namespace;
+        let gateways = self.world.gateways_by_class.values().flatten();
+        let gateways = gateways.filter(|name| is_root || *name.namespace == *namespace);
+        self.dirty.extend(gateways.cloned().map(Subject::Waypoint));
+        if let Some((namespace, here)) = self.world.namespaces.get_key_value(namespace) {
+            let name = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
+            let services = here.services.keys().map(name).map(Subject::Service);
+            let entries = here.entries.keys().map(name).map(Subject::Entry);
+            self.dirty.extend(services.chain(entries));
         }
     }
 
@@ -181,7 +199,7 @@ impl Index {
             TargetKey::Gateway(name) | TargetKey::Service(name) | TargetKey::Entry(name) => {
                 *name.namespace == *namespace
             }
-            TargetKey::Class(_) => false,
+            TargetKey::Class(_) | TargetKey::Namespace(_) => false,
         };
         let targets = self.world.policies_by_target.iter();
         let named = targets

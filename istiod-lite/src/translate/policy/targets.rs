@@ -3,7 +3,7 @@
 
 use cluster::kinds;
 
-use crate::facts::{NamespacedName, Problem};
+use crate::facts::{NamespacedName, Problem, policy::damage::Damage};
 
 /// One reference of a policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +25,32 @@ pub enum TargetKey {
     Service(NamespacedName),
     /// All hosts of a ServiceEntry.
     Entry(NamespacedName),
+    /// All that a resource of this namespace could name: its Gateways, Services and ServiceEntries, and in the root
+    /// namespace every class. It stands in for references that may be lost.
+    Namespace(String),
+}
+
+impl Target {
+    /// The target of a resource whose own references may be lost.
+    pub(in crate::translate) fn namespace(namespace: &str) -> Self {
+        Self {
+            words: format!("namespace {namespace}"),
+            key: Ok(TargetKey::Namespace(namespace.to_owned())),
+        }
+    }
+}
+
+/// Whether a resource with this damage may have been meant for more at waypoints than its targets say.
+pub(in crate::translate) fn may_be_lost(
+    targets: &[Target],
+    selector: Option<&kinds::Selector>,
+    damage: &Damage,
+) -> bool {
+    match (targets, selector) {
+        ([], None) => damage.may_hide_scope(),
+        ([], Some(_)) => false,
+        _ => targets.iter().any(|target| target.key.is_err()),
+    }
 }
 
 /// Reads the references of a policy. One that means nothing is told; the others hold.

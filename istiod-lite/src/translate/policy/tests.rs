@@ -55,14 +55,13 @@ fn a_deny_rule_of_http_attributes_alone_denies_everything_and_says_so() {
 }
 
 #[test]
-fn an_unknown_action_allows_nothing_and_the_author_is_told() {
+fn an_unknown_action_denies_everything_and_is_reported() {
     let read = translated(json!({"action": "FROB", "rules": [{}]}));
     assert_eq!(read.problems[0].field, "spec.action");
     let sent = read.facts.authorization.expect("sent");
-    assert_eq!((sent.action(), sent.rules.len()), (wire::Action::Allow, 0));
-    let Acceptance::Stricter(message) = read.facts.acceptance else {
-        panic!("must be told")
-    };
+    assert_eq!((sent.action(), sent.rules.len()), (wire::Action::Deny, 1));
+    assert!(sent.rules[0].clauses.is_empty());
+    let message = read.facts.invalid.expect("a cause");
     assert!(message.contains("action"), "{message}");
 }
 

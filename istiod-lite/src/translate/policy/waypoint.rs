@@ -18,14 +18,11 @@ use crate::wellknown;
 pub(super) fn policy(policy: &kinds::AuthorizationPolicy) -> (wire::Policy, Vec<Problem>) {
     let spec = &policy.spec;
     let action = match &spec.action {
-        // One that nobody knows allows nothing.
-        Some(kinds::Action::Allow | kinds::Action::Unknown(_)) | None => wire::PolicyAction::Allow,
-        Some(kinds::Action::Deny) => wire::PolicyAction::Deny,
+        Some(kinds::Action::Allow) | None => wire::PolicyAction::Allow,
+        Some(kinds::Action::Deny | kinds::Action::Unknown(_)) => wire::PolicyAction::Deny,
         Some(kinds::Action::Audit) => wire::PolicyAction::Audit,
         Some(kinds::Action::Custom) => wire::PolicyAction::Custom,
     };
-    let readable = !matches!(spec.action, Some(kinds::Action::Unknown(_)));
-    let written = if readable { spec.rules.as_slice() } else { &[] };
     let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
     let effect = match action {
         wire::PolicyAction::Allow => "the rule allows nothing",
@@ -36,7 +33,7 @@ pub(super) fn policy(policy: &kinds::AuthorizationPolicy) -> (wire::Policy, Vec<
     };
     let mut problems = Vec::new();
     let mut rules = Vec::new();
-    for (index, rule) in written.iter().enumerate() {
+    for (index, rule) in spec.rules.iter().enumerate() {
         let path = format!("spec.rules[{index}]");
         let mut clauses = clauses(rule, &path, namespace);
         if action == wire::PolicyAction::Custom {

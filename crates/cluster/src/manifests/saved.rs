@@ -1,0 +1,108 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The last valid objects of each manifest file, kept on disk across restarts.
+//!
+//! Each manifest file has one file here, named by a hash of its path. Each line is a kind, a space and an object as
+//! JSON. Only the owner can read them.
+
+use std::collections::HashSet;
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use xxhash_rust::xxh64::xxh64;
+
+use crate::object::Kind;
+use crate::packed::Packed;
+
+#[derive(Debug)]
+pub(crate) struct Saved {
+    folder: PathBuf,
+    /// The manifest directory. It is part of each hash, so another directory's objects are never restored.
+    root: PathBuf,
+}
+
+impl Saved {
+    pub(crate) fn new(folder: PathBuf, root: PathBuf) -> Self {
+        Self { folder, root }
+    }
+
+    /// The objects saved for a manifest file. None if there are none, or if any of them is damaged.
+    pub(super) fn load(&self, manifest: &Path) -> Option<Vec<Packed>> {
+        let text = fs::read_to_string(self.path(manifest)).ok()?;
+        let objects = text.lines().map(|line| {
+            let (kind, json) = line.split_once(' ')?;
+            let kind = Kind::ALL.iter().find(|known| known.as_str() == kind)?;
+            Packed::from_json(*kind, json.as_bytes())
+        });
+        objects.collect()
+    }
+
+    /// Replaces the objects saved for a manifest file.
+    pub(super) fn store<'o>(
+        &self,
+        manifest: &Path,
+        objects: impl Iterator<Item = (Kind, &'o Packed)>,
+    ) -> io::Result<()> {
+        let mut text = Vec::new();
+        for (kind, object) in objects {
+            write!(text, "{kind} ")?;
+            text.extend_from_slice(&object.json());
+            text.push(b'\n');
+        }
+        let path = self.path(manifest);
+        if text.is_empty() {
+            return remove(&path);
+        }
+        if fs::read(&path).is_ok_and(|present| present == text) {
+            return Ok(());
+        }
+        // An outdated form must not be restored later: without one, a broken file fails closed.
+        self.replace(&path, &text).or_else(|error| {
+            remove(&path)?;
+            Err(error)
+        })
+    }
+
+    /// Removes everything except what is saved for these manifest files.
+    pub(super) fn retain<'p>(&self, manifests: impl Iterator<Item = &'p Path>) -> io::Result<()> {
+        let wanted: HashSet<PathBuf> = manifests.map(|manifest| self.path(manifest)).collect();
+        let entries = match fs::read_dir(&self.folder) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        for entry in entries {
+            let path = entry?.path();
+            if !wanted.contains(&path) {
+                remove(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn replace(&self, path: &Path, text: &[u8]) -> io::Result<()> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.folder)?;
+        let temporary = self.folder.join(format!(".{}", std::process::id()));
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        options.open(&temporary)?.write_all(text)?;
+        fs::rename(&temporary, path)
+    }
+
+    fn path(&self, manifest: &Path) -> PathBuf {
+        let manifest = self.root.join(manifest);
+        let bytes = manifest.as_os_str().as_encoded_bytes();
+        let name = format!("{:016x}{:016x}", xxh64(bytes, 1), xxh64(bytes, 2));
+        self.folder.join(name)
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}

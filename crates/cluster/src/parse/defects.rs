@@ -1,0 +1,69 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Finds what decoding loses without an error: unknown keys, and empty values that would read as absent.
+
+use crate::decode::{Ignored, field_path};
+use crate::kinds::{AuthorizationPolicy, Defect, Loss, RuleFrom, RuleTo};
+use crate::object::Kind;
+use crate::tree::{Node, Step, Value};
+
+/// The ignored keys that are mistakes: those at the top level, in the metadata, and in the spec of Istio's kinds. The
+/// other kinds' specs have valid fields that are not read.
+pub(super) fn unknown_keys(kind: Kind, ignored: Vec<Ignored>) -> impl Iterator<Item = Defect> {
+    ignored
+        .into_iter()
+        .filter_map(move |Ignored { path, value }| {
+            let (Step::Field(section), Step::Field(key)) = (path.first()?, path.last()?) else {
+                return None;
+            };
+            let is_mistake = match section.as_str() {
+                "apiVersion" | "kind" | "status" => false,
+                "spec" => kind.is_istio(),
+                "metadata" => path.len() == 2,
+                _ => path.len() == 1,
+            };
+            is_mistake.then(|| Defect {
+                field: field_path(&path),
+                reason: "is not known".to_owned(),
+                loss: Loss::Field {
+                    key: key.clone(),
+                    value,
+                },
+            })
+        })
+}
+
+/// Selector labels whose value is null. Without them the selector matches more workloads.
+pub(super) fn null_labels(object: &Node<'_>) -> Vec<Defect> {
+    const LABELS: [&str; 3] = ["spec", "selector", "matchLabels"];
+    let labels = LABELS.iter().try_fold(object, |node, key| node.field(key));
+    let Some(Value::Mapping(labels)) = labels.map(|node| &node.value) else {
+        return Vec::new();
+    };
+    let empty = labels.iter().filter(|(_, value)| value.is_null());
+    let defects = empty.map(|(key, _)| Defect {
+        field: format!("{}[{key:?}]", LABELS.join(".")),
+        reason: "has no value".to_owned(),
+        loss: Loss::Field {
+            key: key.to_string(),
+            value: serde_json::Value::Null,
+        },
+    });
+    defects.collect()
+}
+
+/// Gives each `from` or `to` that is written but empty one empty entry. An absent list matches every caller; an empty
+/// entry is invalid.
+pub(super) fn mark_empty_clauses(policy: &mut AuthorizationPolicy, object: &Node<'_>) {
+    let rules = object.field("spec").and_then(|spec| spec.field("rules"));
+    let Some(Value::Sequence(written)) = rules.map(|node| &node.value) else {
+        return;
+    };
+    for (rule, written) in policy.spec.rules.iter_mut().zip(written) {
+        if rule.from.is_empty() && written.field("from").is_some() {
+            rule.from.push(RuleFrom::default());
+        }
+        if rule.to.is_empty() && written.field("to").is_some() {
+            rule.to.push(RuleTo::default());
+        }
+    }
+}

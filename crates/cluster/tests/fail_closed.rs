@@ -1,0 +1,198 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A directory source never loses a security resource silently: not to its status or metadata, to a broken file, to a
+//! restart or to the alias limit.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+
+use cluster::kinds::Loss;
+use cluster::{Batch, Directory, Event, Kind, Object, Severity};
+use tempfile::TempDir;
+
+const POLICY: &str = "apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: p, namespace: shop}
+spec: {action: DENY, rules: [{}]}
+";
+
+struct Folder(TempDir);
+
+impl Folder {
+    fn new() -> Self {
+        let folder = Self(tempfile::tempdir().unwrap());
+        fs::create_dir(folder.path("manifests")).unwrap();
+        folder
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    /// The first batch of a new source, after the one manifest file was given this text.
+    async fn start_with(&self, text: &str) -> Batch {
+        fs::write(self.path("manifests/a.yaml"), text).unwrap();
+        self.start().await
+    }
+
+    async fn start(&self) -> Batch {
+        let source = Directory::open_saving(self.path("manifests"), self.path("saved"));
+        source.unwrap().next().await
+    }
+}
+
+fn objects(batch: &Batch) -> Vec<Object> {
+    let objects = batch.events.iter().map(|event| match event {
+        Event::Applied(object) => object,
+        Event::Deleted(key) => panic!("{key} is deleted in the first batch"),
+    });
+    objects.collect()
+}
+
+fn is_placeholder(object: &Object) -> bool {
+    object.defects().iter().any(|one| one.loss == Loss::Spec)
+}
+
+#[tokio::test]
+async fn no_status_or_metadata_invalidates_an_object_of_any_kind() {
+    let statuses = [
+        "7",
+        "{conditions: {a: b}, addresses: 3, parents: x, ancestors: x}",
+        "{conditions: [3, {type: A, lastTransitionTime: never, observedGeneration: '1'}]}",
+    ];
+    for status in statuses {
+        let documents = Kind::ALL.iter().map(|kind| {
+            let version = format!("{}/{}", kind.group(), kind.versions()[0]);
+            let version = version.trim_start_matches('/');
+            format!(
+                "---\napiVersion: {version}\nkind: {kind}\nstatus: {status}\n\
+                 metadata: {{name: a, generation: x, creationTimestamp: 1, labels: {{v: 1}}}}\n"
+            )
+        });
+        let batch = Folder::new()
+            .start_with(&documents.collect::<String>())
+            .await;
+        let objects = objects(&batch);
+        assert_eq!(objects.len(), Kind::ALL.len(), "{:?}", batch.problems);
+        assert!(
+            objects
+                .iter()
+                .all(|one| one.labels()["v"] == "1" && !is_placeholder(one))
+        );
+        assert!(
+            batch
+                .problems
+                .iter()
+                .all(|one| one.severity != Severity::Error)
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_condition_as_istio_writes_it_is_read_whole() {
+    let status = "status: {conditions: [{type: A, status: 'True', observedGeneration: '4'}]}";
+    let batch = Folder::new().start_with(&format!("{POLICY}{status}")).await;
+    let [Object::AuthorizationPolicy(policy)] = &objects(&batch)[..] else {
+        panic!("{batch:?}");
+    };
+    let conditions = &policy.status.as_ref().unwrap().conditions;
+    assert_eq!(conditions[0].observed_generation, Some(4));
+    assert_eq!((policy.defects.len(), batch.problems.len()), (0, 0));
+}
+
+#[tokio::test]
+async fn unknown_keys_are_reported_for_every_kind() {
+    let text = "{apiVersion: v1, kind: Service, metadata: {name: a, lables: {a: b}}, sepc: {}}
+---
+{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: a}, spec: {ports: [{nubmer: 1}]}}";
+    let batch = Folder::new().start_with(text).await;
+    let fields: Vec<_> = batch.problems.iter().flat_map(|one| &one.field).collect();
+    assert_eq!(fields, ["metadata.lables", "sepc"]);
+    assert_eq!(
+        objects(&batch)[1].defects()[0].field,
+        "spec.ports[0].nubmer"
+    );
+}
+
+#[tokio::test]
+async fn a_broken_file_keeps_its_last_valid_form_across_restarts() {
+    let folder = Folder::new();
+    let valid = objects(&folder.start_with(POLICY).await);
+    for entry in fs::read_dir(folder.path("saved")).unwrap() {
+        let mode = entry.unwrap().metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+    }
+    for broken in ["{{{".to_owned(), POLICY.replace("[{}]", "3")] {
+        let batch = folder.start_with(&broken).await;
+        assert_eq!(objects(&batch), valid);
+        assert!(!batch.incomplete);
+        assert_eq!(batch.problems.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_deleted_file_stays_deleted() {
+    let folder = Folder::new();
+    folder.start_with(POLICY).await;
+    fs::remove_file(folder.path("manifests/a.yaml")).unwrap();
+    assert_eq!(folder.start().await, Batch::default());
+    let batch = folder.start_with("{{{").await;
+    assert!(batch.events.is_empty() && batch.incomplete);
+}
+
+#[tokio::test]
+async fn a_policy_without_a_valid_form_is_a_placeholder_if_its_namespace_is_known() {
+    for (right, wrong) in [("[{}]", "3"), ("/v1", "/v9"), ("security.", "networking.")] {
+        let folder = Folder::new();
+        for _restart in 0..2 {
+            let batch = folder.start_with(&POLICY.replace(right, wrong)).await;
+            let objects = objects(&batch);
+            assert_eq!(objects[0].key().to_string(), "AuthorizationPolicy shop/p");
+            assert!(is_placeholder(&objects[0]) && !batch.incomplete);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_file_of_unknown_scope_makes_the_batch_incomplete_until_it_is_fixed() {
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: a}}\n---\n";
+    let mistakes = [
+        ("spec", "{{{"),
+        ("kind", "knid"),
+        ("metadata", "meta"),
+        ("rization", "risation"),
+    ];
+    for (right, wrong) in mistakes {
+        let folder = Folder::new();
+        let text = format!("{service}{}", POLICY.replace(right, wrong));
+        for _restart in 0..2 {
+            assert!(folder.start_with(&text).await.incomplete, "{text}");
+        }
+        assert!(!folder.start_with(POLICY).await.incomplete);
+    }
+    let other_kind = service.replace("name: a", "name: A");
+    assert!(!Folder::new().start_with(&other_kind).await.incomplete);
+}
+
+#[tokio::test]
+async fn the_alias_limit_counts_the_bytes_of_a_whole_file() {
+    // Each document expands to about 12 MiB.
+    let data = format!("a: &a {}, b: [{}]", "x".repeat(1 << 16), "*a,".repeat(190));
+    let document =
+        |kind| format!("---\n{{apiVersion: v1, kind: {kind}, metadata: {{name: a}}, {data}}}\n");
+    let others = ["Secret", "Secret", "ConfigMap"].map(document).concat();
+    let policy = POLICY.replace("[{}]", "[&r {}, *r]");
+    let text = format!("{others}---\n{policy}");
+    let batch = Folder::new().start_with(&text).await;
+    let objects = objects(&batch);
+    let read: Vec<_> = objects
+        .iter()
+        .map(|one| (one.name(), is_placeholder(one)))
+        .collect();
+    assert_eq!(read, [("p", true)]);
+    assert!(!batch.incomplete);
+    assert_eq!(
+        batch.problems[0].to_string(),
+        "a.yaml:6: ConfigMap default/a: the file's anchors and aliases expand to more than 32 MiB"
+    );
+}

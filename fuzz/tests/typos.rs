@@ -1,0 +1,338 @@
+// SPDX-License-Identifier: Apache-2.0
+//! No single misspelt or misplaced key in a security resource admits a caller that the correct resource denies.
+//!
+//! Each key of seeded random resources is misspelt, and moved to every place that a wrong indentation can put it. Both
+//! forms pass through the parser and the control plane to the evaluators of ztunnel and the waypoint.
+
+use std::net::IpAddr;
+
+use cluster::{Event, Kind, Object};
+use istiod_lite::catalogue::{Change, ResourceType};
+use istiod_lite::index::Index;
+use istiod_lite::translate::Mesh;
+use mesh::{AddressBatch, PolicyBatch, Store, Update};
+use prost::Message as _;
+use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use serde_json::{Value, json};
+use spiffe::SpiffeId;
+use waypoint::authz::{self, Access, Request, ServerName, Verdict};
+use waypoint::settings::Settings;
+
+const CLUSTER: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: wp, namespace: shop}
+spec: {gatewayClassName: istio-waypoint, listeners: [{name: mesh, port: 15008, protocol: HBONE}]}
+status: {addresses: [{type: IPAddress, value: 10.0.0.9}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web, namespace: shop, labels: {istio.io/use-waypoint: wp}}
+spec: {clusterIP: 10.96.0.1, ports: [{name: http, port: 80}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: web, namespace: shop, labels: {app: web, tier: front}}
+spec: {nodeName: a}
+status: {phase: Running, podIP: 10.1.0.1}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: vault, namespace: shop, labels: {app: vault, tier: front}}
+spec: {nodeName: a}
+status: {phase: Running, podIP: 10.1.0.2}
+";
+
+/// Other policies, beside which a lost DENY or STRICT shows, and beside which an ALLOW that is too wide shows.
+const NEIGHBOURS: [&str; 2] = [
+    "
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicyList
+items:
+- {metadata: {name: a, namespace: shop}, spec: {rules: [{}]}}
+- {metadata: {name: b, namespace: shop}, spec: {rules: [{}], targetRefs: [{kind: Service, name: web}]}}
+---
+apiVersion: security.istio.io/v1
+kind: PeerAuthentication
+metadata: {name: a, namespace: shop}
+spec: {mtls: {mode: PERMISSIVE}}
+",
+    "
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicyList
+items:
+- {metadata: {name: a, namespace: shop}, spec: {rules: [{to: [{operation: {ports: ['81']}}]}]}}
+- {metadata: {name: b, namespace: shop}, spec: {targetRefs: [{kind: Service, name: web}]}}
+---
+apiVersion: security.istio.io/v1
+kind: PeerAuthentication
+metadata: {name: a, namespace: istio-system}
+spec: {mtls: {mode: STRICT}}
+",
+];
+
+fn objects(yaml: &str) -> Vec<Object> {
+    cluster::fuzzing::manifests(yaml, false)
+}
+
+/// For each attempt at ztunnel and at the waypoint, whether it is admitted.
+fn admitted(objects: &[Object], resource: Object) -> Vec<(String, bool)> {
+    let mut index = Index::new(Mesh {
+        cluster_id: "Kubernetes".into(),
+        cluster_domain: "cluster.local".into(),
+        trust_domain: Default::default(),
+        root_namespace: "istio-system".into(),
+        auto_allocate: None,
+        dry_run_at_ztunnels: true,
+    });
+    let objects = objects.iter().cloned().chain([resource]);
+    let resources = index.apply(objects.map(Event::Applied)).resources;
+    let callers = ["shop/sa/client", "shop/sa/stranger", "bank/sa/client"];
+    let callers = callers.map(|one| format!("spiffe://cluster.local/ns/{one}").parse().unwrap());
+    [
+        at_ztunnel(&resources, &callers),
+        at_waypoint(&resources, &callers),
+    ]
+    .concat()
+}
+
+fn updates(resources: &[Change], of: ResourceType) -> impl Iterator<Item = Update<'_>> {
+    let wanted = resources.iter().filter(move |one| one.place.of == of);
+    wanted.map(|one| Update {
+        name: &one.place.name,
+        body: one.body.as_deref().unwrap(),
+    })
+}
+
+fn at_ztunnel(resources: &[Change], callers: &[SpiffeId]) -> Vec<(String, bool)> {
+    let mut store = Store::new(Some("a"));
+    let policies = updates(resources, ResourceType::Authorization);
+    store.apply_policies(PolicyBatch::decode(policies, Vec::new()).0);
+    let addresses = updates(resources, ResourceType::Address);
+    store.apply_addresses(AddressBatch::decode(addresses, Vec::new()).0);
+    let mut attempts = Vec::new();
+    for ip in [[10, 1, 0, 1], [10, 1, 0, 2]].map(IpAddr::from) {
+        let policies = store.policies_for(store.workload_by_ip("", ip).unwrap());
+        for identity in callers.iter().map(Some).chain([None]) {
+            for port in [80, 81] {
+                let connection = mesh::Connection {
+                    source_ip: [10, 1, 0, 7].into(),
+                    identity,
+                    caller: identity,
+                    destination: (ip, port).into(),
+                };
+                let allowed = mesh::authorize(&policies, &connection).is_allowed();
+                attempts.push((format!("{identity:?} to {ip}:{port}"), allowed));
+            }
+        }
+    }
+    attempts
+}
+
+fn at_waypoint(resources: &[Change], callers: &[SpiffeId]) -> Vec<(String, bool)> {
+    let body = |of| updates(resources, of).next().unwrap().body;
+    let mut whole = proto::waypoint::Waypoint::decode(body(ResourceType::Waypoint)).unwrap();
+    let service = proto::waypoint::Service::decode(body(ResourceType::WaypointService)).unwrap();
+    whole.policies.extend(service.policies);
+    whole.token_rules.extend(service.token_rules);
+    let settings = Settings::compile(&whole).unwrap();
+    let ip = IpAddr::from([10, 1, 0, 7]);
+    let mut attempts = Vec::new();
+    for identity in callers {
+        for (method, header) in [("GET", "x-other"), ("PUT", "x-other"), ("GET", "x-token")] {
+            let request = http::Request::get("/").header(header, "Key forged");
+            let (mut head, ()) = request.body(()).unwrap().into_parts();
+            let token = waypoint::token::authenticate(settings.tokens.iter(), &mut head, 0);
+            let access = Access {
+                identity,
+                source_ip: ip,
+                remote_ip: ip,
+                destination_ips: &[ip],
+                destination_port: 80,
+                trust_domains: &settings.trust_domains,
+                server_name: ServerName::Absent,
+                request: Some(Request {
+                    method,
+                    authority: "web",
+                    path: "/",
+                    headers: &head.headers,
+                    token: None,
+                    doubt: None,
+                }),
+            };
+            let policies = settings.policies.iter();
+            // The external authorizer is taken to deny.
+            let allowed = token.is_ok()
+                && authz::custom(policies.clone(), &access).next().is_none()
+                && matches!(
+                    authz::decide(policies, &access).verdict,
+                    Verdict::Allowed(_)
+                );
+            attempts.push((format!("{identity}: {method} with {header}"), allowed));
+        }
+    }
+    attempts
+}
+
+/// The fields of one random choice from each list, as one mapping.
+fn merged(rng: &mut StdRng, choices: &[Value]) -> Value {
+    let chosen = choices
+        .iter()
+        .map(|one| one.as_array().unwrap().choose(rng).unwrap());
+    Value::Object(
+        chosen
+            .flat_map(|one| one.as_object().unwrap().clone())
+            .collect(),
+    )
+}
+
+fn any_spec(rng: &mut StdRng, kind: Kind) -> Value {
+    let selector = json!({"selector": {"matchLabels": {"app": "web", "tier": "front"}}});
+    let service = json!({"targetRefs": [{"kind": "Service", "name": "web"}]});
+    let gateway = json!({"targetRef": {"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "wp"}});
+    let clauses = [
+        json!([
+            {"from": [{"source": {"principals": ["*/sa/client"], "namespaces": ["shop"]}}]},
+            {"from": [{"source": {"notNamespaces": ["shop"]}}, {"source": {"principals": ["*/sa/stranger"]}}]},
+        ]),
+        json!([{}, {"to": [{"operation": {"ports": ["80"]}}]}, {"to": [{"operation": {"notMethods": ["PUT"]}}]}]),
+        json!([{}, {"when": [{"key": "source.principal", "values": ["*"], "notValues": ["*/sa/stranger"]}]}]),
+    ];
+    let choices = match kind {
+        Kind::AuthorizationPolicy => vec![
+            json!([{}, selector, service, gateway]),
+            json!([{}, {"action": "ALLOW"}, {"action": "DENY"}, {"action": "DENY"}, {"action": "AUDIT"},
+                {"action": "CUSTOM", "provider": {"name": "external"}}]),
+            json!([{"rules": [merged(rng, &clauses)]}, {"rules": [merged(rng, &clauses), merged(rng, &clauses)]}]),
+        ],
+        Kind::PeerAuthentication => vec![
+            json!([{}, selector, {"selector": selector["selector"], "portLevelMtls": {"80": {"mode": "STRICT"}}}]),
+            json!([{"mtls": {"mode": "STRICT"}}, {"mtls": {"mode": "PERMISSIVE"}}]),
+        ],
+        _ => vec![
+            json!([service, gateway]),
+            json!([{"jwtRules": [{
+                "issuer": "https://issuer", "jwks": include_str!("../fixtures/jwks.json"),
+                "fromHeaders": [{"name": "x-token", "prefix": "Key "}],
+            }]}]),
+        ],
+    };
+    merged(rng, &choices)
+}
+
+/// The JSON pointer of every mapping in a value.
+fn mappings(value: &Value, at: &str, found: &mut Vec<String>) {
+    match value {
+        Value::Object(fields) => {
+            found.push(at.to_owned());
+            for (key, field) in fields {
+                mappings(field, &format!("{at}/{key}"), found);
+            }
+        }
+        Value::Array(items) => {
+            for (index, item) in items.iter().enumerate() {
+                mappings(item, &format!("{at}/{index}"), found);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Every form of the resource with one mistake below `spec`, or in that key.
+fn mistakes(resource: &Value) -> Vec<Value> {
+    let mut places = Vec::new();
+    mappings(resource, "", &mut places);
+    let is_within =
+        |inner: &str, outer: &str| format!("{inner}/").starts_with(&format!("{outer}/"));
+    let mut forms = Vec::new();
+    for from in &places {
+        let fields = resource.pointer(from).unwrap().as_object().unwrap();
+        for (key, value) in fields
+            .iter()
+            .filter(|(key, _)| format!("{from}/{key}").starts_with("/spec"))
+        {
+            let mut add = |to: &str, name: &str| {
+                let mut form = resource.clone();
+                form.pointer_mut(from)
+                    .unwrap()
+                    .as_object_mut()
+                    .unwrap()
+                    .remove(key);
+                let target = form.pointer_mut(to).and_then(Value::as_object_mut);
+                if target.is_some_and(|target| target.insert(name.into(), value.clone()).is_none())
+                {
+                    forms.push(form);
+                }
+            };
+            // A misspelt label is another label: the resource is valid, and the mistake cannot be known.
+            if !from.ends_with("matchLabels") {
+                add(from, &format!("{key}x"));
+            }
+            for to in places.iter().filter(|to| *to != from) {
+                if is_within(from, to) || is_within(to, from) {
+                    add(to, key);
+                }
+            }
+            // The last entry of a rule's list, indented as a rule of its own.
+            if let ("from" | "to" | "when", Some([rest @ .., last])) =
+                (key.as_str(), value.as_array().map(Vec::as_slice))
+            {
+                let mut form = resource.clone();
+                form.pointer_mut(from).unwrap()[key] = if rest.is_empty() {
+                    Value::Null
+                } else {
+                    json!(rest)
+                };
+                form["spec"]["rules"]
+                    .as_array_mut()
+                    .unwrap()
+                    .push(last.clone());
+                forms.push(form);
+            }
+        }
+    }
+    forms
+}
+
+fn check(kind: Kind, resources: u64) {
+    let worlds = NEIGHBOURS.map(|others| [objects(CLUSTER), objects(others)].concat());
+    assert!(worlds.iter().all(|world| world.len() == 7));
+    let mut denials = 0;
+    for seed in 0..resources {
+        let correct = json!({
+            "apiVersion": "security.istio.io/v1", "kind": kind.as_str(),
+            "metadata": {"name": "t", "namespace": "shop", "annotations": {}},
+            "spec": any_spec(&mut StdRng::seed_from_u64(seed), kind),
+        });
+        let read = |form: &Value| cluster::fuzzing::at_start(kind, &form.to_string()).unwrap();
+        for world in &worlds {
+            let expected = admitted(world, read(&correct));
+            denials += expected.iter().filter(|(_, allowed)| !allowed).count();
+            for form in mistakes(&correct) {
+                let found = admitted(world, read(&form));
+                for ((attempt, expected), (_, found)) in expected.iter().zip(found) {
+                    assert!(
+                        *expected || !found,
+                        "seed {seed}: {attempt}\n is denied by {correct}\n and admitted by {form}"
+                    );
+                }
+            }
+        }
+    }
+    assert!(denials > 0);
+}
+
+#[test]
+fn a_mistake_in_an_authorization_policy_admits_nobody_new() {
+    check(Kind::AuthorizationPolicy, 48);
+}
+
+#[test]
+fn a_mistake_in_a_peer_authentication_admits_nobody_new() {
+    check(Kind::PeerAuthentication, 16);
+}
+
+#[test]
+fn a_mistake_in_a_request_authentication_admits_nobody_new() {
+    check(Kind::RequestAuthentication, 6);
+}
