@@ -83,7 +83,7 @@ impl Upkeep {
             .is_ok();
         let mut unpublished = valid && !self.publish();
         self.serve(&mut serving, false);
-        tokio::spawn(async move {
+        ops::task::spawn("CA upkeep", async move {
             loop {
                 if let Some(found) = self.origin.look().await {
                     self.asked.authority.take(found);

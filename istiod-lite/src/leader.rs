@@ -81,7 +81,7 @@ pub fn campaign(
         observed: Observed::default(),
         until,
     };
-    let running = tokio::spawn(Box::pin(candidate.run(drain)));
+    let running = ops::task::spawn("leader election", candidate.run(drain));
     (Leadership(Some(receiver)), running)
 }
 

@@ -55,6 +55,7 @@ fn run(config: Config) -> anyhow::Result<()> {
         let mut running = app::start(config, metrics, drain).await?;
         tokio::select! {
             signal = shutdown::terminated() => tracing::info!(signal = signal?, "shutting down"),
+            panicked = ops::task::panicked() => return Err(panicked.into()),
             ended = running.finished() => {
                 ended?;
                 anyhow::bail!("the servers ended by themselves");

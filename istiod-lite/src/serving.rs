@@ -96,7 +96,7 @@ pub fn incoming(
     let acceptor = TlsAcceptor::from(tls);
     let connections = Lobby::new(bounds.connections);
     let handshakes = Lobby::new(bounds.handshakes);
-    tokio::spawn(async move {
+    ops::task::spawn("TLS listener", async move {
         let shake_hands = move |socket: TcpStream, peer: SocketAddr| {
             let (acceptor, secured) = (acceptor.clone(), secured.clone());
             let from = peer.ip().to_canonical();

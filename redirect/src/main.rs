@@ -12,6 +12,7 @@ use http::StatusCode;
 use ops::admin::{Routes, text};
 use ops::health::Readiness;
 use ops::metrics::{Limits, Metrics};
+use ops::task;
 use redirect::agent::{self, Host, Parts};
 use redirect::canary;
 use redirect::config::{Config, OnExit, SourceConfig};
@@ -183,9 +184,12 @@ async fn run(config: Config) -> anyhow::Result<()> {
     };
 
     let installed = install.as_ref().map(|(settings, _)| settings.clone());
-    let servers = [tokio::spawn(zds.run()), tokio::spawn(plugin.run())];
+    let servers = [
+        task::spawn("ZDS server", zds.run()),
+        task::spawn("plugin server", plugin.run()),
+    ];
     let until = drain.clone();
-    let installer = tokio::spawn(async move {
+    let installer = task::spawn("plugin installer", async move {
         if let Some((settings, ready)) = install {
             // Not before the agent can answer: until then a node starts pods as it did.
             tokio::select! {
@@ -197,9 +201,13 @@ async fn run(config: Config) -> anyhow::Result<()> {
     });
     let lifting = client
         .clone()
-        .map(|client| tokio::spawn(taint::lift(client, node, readiness)));
-    let agent = tokio::spawn(agent::run(parts, drain));
-    let signal = ops::shutdown::terminated().await.context("signals")?;
+        .map(|client| task::spawn("taint removal", taint::lift(client, node, readiness)));
+    let agent = task::spawn("agent", agent::run(parts, drain));
+    let signal = tokio::select! {
+        signal = ops::shutdown::terminated() => signal.context("signals")?,
+        // The plugin and the rules stay, for the agent that is started next.
+        panicked = task::panicked() => return Err(panicked.into()),
+    };
     info!(signal, "agent stops");
     shutdown.start();
     agent.await.context("the agent's loop")?;
@@ -274,7 +282,7 @@ async fn serve_health(
     );
     let (first, second) = (drain.clone(), drain.clone());
     let metrics = metrics.clone();
-    Ok(tokio::spawn(async move {
+    Ok(task::spawn("health server", async move {
         let expire = async {
             let mut interval = tokio::time::interval(Duration::from_secs(60));
             loop {

@@ -27,7 +27,6 @@ use tracing::{info, warn};
 
 use crate::admin::{self, Shown};
 use crate::config::{Config, Endpoint, Following, Local, Token};
-use crate::crl::Crl;
 use crate::dns::Resolver;
 use crate::dns::upstreams::Upstreams;
 use crate::endpoints::Endpoints;
@@ -41,13 +40,14 @@ use crate::operators::Tables;
 use crate::otlp::{self, Finder};
 use crate::proxy::{Gate, LocalPods, NearEnds, Proxies, Settings, Shared};
 use crate::record::Recorder;
-use crate::roots;
 use crate::succession::{Carried, Succession};
 use crate::telling::Connections;
 use crate::upkeep;
 use crate::xds_handlers::{Addresses, Authorizations, follow_identities};
 use crate::zds_client::{Signals, ZdsClient};
+use ops::task;
 use ops::workers::Workers;
+use proxy_core::{crl::Crl, roots};
 
 /// How often idle metric series are looked for.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
@@ -74,10 +74,13 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         .map(|path| Crl::open(path, &metrics, &readiness));
     let certificates = certificates(&config, crl.as_ref().map(Crl::revocation))?;
     if let Some(crl) = crl {
-        tokio::spawn(crl.follow(certificates.clone()));
+        task::spawn("revocation list", crl.follow(certificates.clone()));
     }
     if let RootSource::File(path) = &config.ca.root {
-        tokio::spawn(roots::follow(path.clone(), certificates.clone()));
+        task::spawn(
+            "root certificates",
+            roots::follow(path.clone(), certificates.clone()),
+        );
     }
     let mesh = Arc::new(MeshState::new(Store::new(config.node.name.as_deref())));
     if let Some(local) = &config.local {
@@ -98,7 +101,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         Resolver::new(dns, Arc::clone(&upstreams), network, ipv6, metrics.clone())
     });
     let hostnames = Hostnames::new(Arc::clone(&upstreams), ipv6, metrics.clone());
-    tokio::spawn(async move { upstreams.follow().await });
+    task::spawn("DNS upstreams", async move { upstreams.follow().await });
     let on_demand = match config.following {
         Following::OnDemand => Some(OnDemand::new(metrics.clone(), config.config_wait.on_demand)),
         Following::Everything => None,
@@ -169,7 +172,9 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let synced = follow_control_plane(&config, addresses, logs)?;
     if let Some(outgoing) = recorder.exporter().outgoing() {
         let node = config.node.clone();
-        tokio::spawn(async move { otlp::run(outgoing, finder, &node).await });
+        task::spawn("OTLP export", async move {
+            otlp::run(outgoing, finder, &node).await
+        });
     }
     let agent = ZdsClient::new(
         config.inpod.socket.clone(),
@@ -183,7 +188,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         },
         &metrics,
     );
-    tokio::spawn(async move {
+    task::spawn("ZDS client", async move {
         if let Some(mut synced) = synced {
             // Pods are taken over only once there is something to decide by.
             let _ = synced.wait_for(|synced| *synced).await;
@@ -191,11 +196,11 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         state_ready.ready();
         agent.run().await;
     });
-    tokio::spawn({
+    task::spawn("policy enforcement", {
         let proxies = Arc::clone(&proxies);
         async move { proxies.follow_policy().await }
     });
-    tokio::spawn(expire_series(metrics, recorder));
+    task::spawn("metric expiry", expire_series(metrics, recorder));
 
     // Kept beyond a drain's beginning, when nobody can take over any more: operators look on until the end.
     let _ports = succession.operators();
@@ -379,6 +384,6 @@ fn follow_control_plane(
         vec![Box::new(addresses), Box::new(policies), Box::new(logs)];
     let client = xds::Client::new(connect, node(&config.node), handlers, xds::Counted::new());
     let synced = client.synced();
-    tokio::spawn(client.run());
+    task::spawn("xDS client", client.run());
     Ok(Some(synced))
 }

@@ -49,9 +49,6 @@ pub mod otlp;
 pub mod record;
 pub mod telling;
 
-pub mod crl;
-pub mod roots;
-
 pub mod mesh_state;
 pub mod node;
 pub mod on_demand;

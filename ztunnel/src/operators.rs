@@ -93,7 +93,7 @@ impl Operators {
             let listener = TcpListener::from_std(server.listener.try_clone()?)?;
             let (routes, name) = (server.routes.clone(), server.name);
             let drain = either(&halted, end);
-            tokio::spawn(async move {
+            ops::task::spawn("admin server", async move {
                 if let Err(error) = routes.serve(listener, name, drain).await {
                     warn!(server = name, %error, "server ended");
                 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use ops::task;
 use ops::workers::Workers;
 
 use crate::proxy::stock;
@@ -12,9 +13,9 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Begins it on all workers and on the calling thread, for as long as they run.
 pub fn start(workers: &Workers) {
     for worker in workers.all() {
-        workers.spawn(worker, keep_up());
+        workers.spawn(worker, task::supervised("buffer upkeep", keep_up()));
     }
-    tokio::spawn(keep_up());
+    task::spawn("buffer upkeep", keep_up());
 }
 
 async fn keep_up() {

@@ -15,5 +15,6 @@ pub mod metrics;
 pub mod program;
 pub mod serve;
 pub mod shutdown;
+pub mod task;
 pub mod variables;
 pub mod workers;

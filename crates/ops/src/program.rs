@@ -81,9 +81,14 @@ impl<C: Config> Program<C> {
             .build();
         let code = match runtime {
             Ok(runtime) => {
-                let ended = runtime.block_on(app(config, logs.clone()));
+                let code = runtime.block_on(async {
+                    tokio::select! {
+                        ended = app(config, logs.clone()) => code(ended),
+                        panicked = crate::task::panicked() => code(Err(panicked)),
+                    }
+                });
                 runtime.shutdown_background();
-                code(ended)
+                code
             }
             Err(error) => code(Err(format!("cannot start the control runtime: {error}"))),
         };

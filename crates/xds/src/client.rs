@@ -55,6 +55,12 @@ pub trait Handler: Send {
         true
     }
 
+    /// Whether a rejected resource is replaced by one that denies its traffic. A response with rejections then still
+    /// completes the start, and the version that was accepted before is no longer held.
+    fn fails_closed(&self) -> bool {
+        false
+    }
+
     /// Applies `resources`, then forgets `removed`, and says which resources it
     /// refuses; the others stay applied.
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection>;
@@ -157,7 +163,7 @@ impl<C, O: Observer> Client<C, O> {
     }
 
     /// Becomes true once each type that is needed and wanted whole had a response that was
-    /// accepted whole, and stays true.
+    /// accepted whole or failed closed, and stays true.
     pub fn synced(&self) -> watch::Receiver<bool> {
         self.synced.subscribe()
     }
@@ -320,6 +326,9 @@ impl<C, O: Observer> Client<C, O> {
         let refused = pending.refused() + rejections.len();
         if refused > 0 {
             self.observer.refused(subscription.type_url(), refused);
+        }
+        if handler.fails_closed() {
+            subscription.close(&rejections);
         }
         let reply = subscription.conclude(pending, rejections);
         if let Some((demand, names)) = demand.as_ref().zip(named) {

@@ -195,6 +195,16 @@ impl Subscription {
         refused
     }
 
+    /// Records that the handler denies the traffic of these resources. They are held without a version, so that a new
+    /// stream is sent them again, or their removal.
+    pub(crate) fn close(&mut self, rejections: &[Rejection]) {
+        for rejection in rejections {
+            self.held
+                .insert(rejection.name.as_str().into(), Version::from(""));
+        }
+        self.acknowledged = true;
+    }
+
     /// Records what the handler made of a delivery, and words the reply.
     ///
     /// A refused resource keeps the version that was accepted before, if any: the

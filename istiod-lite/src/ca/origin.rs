@@ -58,7 +58,7 @@ impl Origin {
     pub async fn secrets(mut secrets: Secrets, poll_interval: Duration) -> (Self, Material) {
         let material = secrets.first().await;
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(secrets.follow(sender, poll_interval));
+        ops::task::spawn("CA Secrets", secrets.follow(sender, poll_interval));
         (Self::Secrets(receiver), material)
     }
 

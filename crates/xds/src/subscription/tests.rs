@@ -296,3 +296,15 @@ fn a_reply_gives_the_first_reasons_and_the_number_of_the_others() {
     assert!(message.starts_with("r0: bad; r1: bad; "), "{message}");
     assert!(message.ends_with("r19: bad; and 3 more"), "{message}");
 }
+
+#[test]
+fn a_resource_that_fails_closed_completes_the_start_and_is_asked_for_again() {
+    let mut subscription = Subscription::new("t");
+    subscription.held.insert("a".into(), Version::from("1"));
+    subscription.close(&[Rejection {
+        name: "a".into(),
+        reason: "is invalid".into(),
+    }]);
+    assert!(subscription.acknowledged());
+    assert_eq!(subscription.held(), [("a".into(), String::new())].into());
+}

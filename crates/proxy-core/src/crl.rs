@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! `CRL_PATH`: the file of revocation lists, read again when it changes; and whether certificates of our own are on it.
 //!
-//! In: the file, and this node's certificates. Out: what handshakes and live connections are judged by, metrics, and
+//! In: the file, and this proxy's certificates. Out: what handshakes and live connections are judged by, metrics, and
 //! readiness. A file that cannot be read leaves in force what was; one that is not there yet revokes nothing. Judging is
 //! `identity`'s.
 
@@ -20,8 +20,6 @@ use ops::health::{Readiness, ReadyHandle};
 use ops::metrics::Metrics;
 use spiffe::SpiffeId;
 use tracing::{error, info, warn};
-
-use crate::record::Reporter;
 
 const FAMILIES: &[(&str, &str)] = &[
     (
@@ -42,7 +40,7 @@ const FAMILIES: &[(&str, &str)] = &[
     ),
     (
         "culvert_own_certificates_revoked",
-        "The number of this node's own certificates that CRL_PATH revokes (unstable)",
+        "The number of this proxy's own certificates that CRL_PATH revokes (unstable)",
     ),
 ];
 
@@ -70,7 +68,7 @@ enum Unread {
 }
 
 impl Crl {
-    /// Reads the file for the first time. If it is there and no good, this node is not ready until it is repaired: with
+    /// Reads the file for the first time. If it is there and no good, this proxy is not ready until it is repaired: with
     /// nothing revoked it would accept whom it must not.
     pub fn open(path: PathBuf, metrics: &Metrics, readiness: &Readiness) -> Self {
         for (name, help) in FAMILIES {
@@ -97,7 +95,7 @@ impl Crl {
         self.revocation.clone()
     }
 
-    /// Follows the file and the node's own certificates for as long as the process lives.
+    /// Follows the file and the proxy's own certificates for as long as the process lives.
     pub async fn follow(mut self, certificates: Certificates) {
         loop {
             if self.followed.look().await {
@@ -175,8 +173,8 @@ struct Counted {
 impl Counted {
     fn new(metrics: &Metrics) -> Self {
         let both = |name: &str| {
-            [Reporter::Source, Reporter::Destination]
-                .map(|reporter| metrics.counter(name, &[("reporter", reporter.as_str())]))
+            ["source", "destination"]
+                .map(|reporter| metrics.counter(name, &[("reporter", reporter)]))
         };
         Self {
             rejections: both("istio_crl_policy_rejections_total"),
