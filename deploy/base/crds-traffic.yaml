@@ -860,7 +860,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -878,6 +878,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -1453,7 +1454,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -1471,6 +1472,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -1621,7 +1623,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -1639,6 +1641,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -1852,7 +1855,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -1870,6 +1873,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -2021,7 +2025,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -2039,6 +2043,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:

@@ -4,7 +4,7 @@
 # crates/cluster, and held to them by a test there: `BLESS=1 cargo test -p cluster definitions` writes this file.
 #
 # Unknown fields are kept everywhere: a server that drops a misspelt `principals` would make a rule for one a rule for all.
-# The control plane sees such a field, holds the rule for what it can't have meant, and says so in the object's status.
+# admission.yaml refuses to write such a field. If one is stored, it grants nothing, and the object's status names it.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -116,6 +116,7 @@ spec:
                               x-kubernetes-preserve-unknown-fields: true
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                       to:
                         items:
@@ -158,6 +159,7 @@ spec:
                               x-kubernetes-preserve-unknown-fields: true
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                       when:
                         items:
@@ -224,7 +226,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -242,6 +244,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -332,7 +335,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -350,6 +353,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -507,7 +511,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -525,6 +529,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -612,7 +617,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -630,6 +635,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:

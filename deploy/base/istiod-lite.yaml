@@ -51,7 +51,7 @@ rules:
   resources: [services/status]
   verbs: [patch]
 - apiGroups: [security.istio.io]
-  resources: [authorizationpolicies/status, requestauthentications/status]
+  resources: [authorizationpolicies/status, peerauthentications/status, requestauthentications/status]
   verbs: [patch]
 - apiGroups: [networking.istio.io]
   resources: [destinationrules/status, serviceentries/status, virtualservices/status, workloadentries/status]

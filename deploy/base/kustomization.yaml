@@ -7,6 +7,7 @@ resources:
 - namespace.yaml
 - crds.yaml
 - crds-traffic.yaml
+- admission.yaml
 - istiod-lite.yaml
 - redirect.yaml
 - ztunnel.yaml

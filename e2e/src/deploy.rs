@@ -17,6 +17,7 @@ macro_rules! embedded {
     };
 }
 const FILES: &[(&str, &str)] = embedded![
+    "admission.yaml",
     "crds-traffic.yaml",
     "crds.yaml",
     "istiod-lite.yaml",

@@ -863,7 +863,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -881,6 +881,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -1457,7 +1458,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -1475,6 +1476,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -1626,7 +1628,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -1644,6 +1646,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -1858,7 +1861,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -1876,6 +1879,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -2028,7 +2032,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -2046,6 +2050,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:

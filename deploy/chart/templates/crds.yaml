@@ -6,7 +6,7 @@
 # crates/cluster, and held to them by a test there: `BLESS=1 cargo test -p cluster definitions` writes this file.
 #
 # Unknown fields are kept everywhere: a server that drops a misspelt `principals` would make a rule for one a rule for all.
-# The control plane sees such a field, holds the rule for what it can't have meant, and says so in the object's status.
+# admission.yaml refuses to write such a field. If one is stored, it grants nothing, and the object's status names it.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -119,6 +119,7 @@ spec:
                               x-kubernetes-preserve-unknown-fields: true
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                       to:
                         items:
@@ -161,6 +162,7 @@ spec:
                               x-kubernetes-preserve-unknown-fields: true
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                       when:
                         items:
@@ -227,7 +229,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -245,6 +247,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -336,7 +339,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -354,6 +357,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -512,7 +516,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -530,6 +534,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:
@@ -618,7 +623,7 @@ spec:
                       message:
                         type: string
                       observedGeneration:
-                        type: integer
+                        x-kubernetes-int-or-string: true
                       reason:
                         type: string
                       status:
@@ -636,6 +641,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
           type: object
+          x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
       subresources:

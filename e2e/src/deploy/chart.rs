@@ -24,7 +24,12 @@ struct Template {
 
 const PLAIN: (&str, &str) = ("", "");
 
-const TEMPLATED: [Template; 5] = [
+const TEMPLATED: [Template; 6] = [
+    Template {
+        file: "admission.yaml",
+        lines: &[],
+        around: PLAIN,
+    },
     Template {
         file: "crds.yaml",
         lines: &[],

@@ -3,6 +3,7 @@
 //! lost, slow or forgetful, or when its objects are none; how several control planes share the work; the node agent
 //! beside them; Kubernetes' own controllers; and the whole lab on such a server.
 
+mod admission;
 mod certificates;
 #[path = "../lifetimes/clock.rs"]
 mod clock;

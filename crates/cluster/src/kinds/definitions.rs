@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::admission;
 use super::described::Described;
 use super::destination_rule::DestinationRuleSpec;
 use super::extension::{RequestAuthenticationSpec, TelemetrySpec, WasmPluginSpec};
@@ -33,7 +34,7 @@ const MESH_HEAD: &str = "\
 # crates/cluster, and held to them by a test there: `BLESS=1 cargo test -p cluster definitions` writes this file.
 #
 # Unknown fields are kept everywhere: a server that drops a misspelt `principals` would make a rule for one a rule for all.
-# The control plane sees such a field, holds the rule for what it can't have meant, and says so in the object's status.
+# admission.yaml refuses to write such a field. If one is stored, it grants nothing, and the object's status names it.
 ";
 
 const TRAFFIC_HEAD: &str = "\
@@ -69,6 +70,15 @@ impl Definition {
     }
 }
 
+/// The server must not drop a `from` or `to` that is null: a rule without one matches every caller.
+fn authorization_policy() -> Value {
+    let mut spec = AuthorizationPolicySpec::schema();
+    for clause in ["from", "to"] {
+        spec["properties"]["rules"]["items"]["properties"][clause]["nullable"] = json!(true);
+    }
+    spec
+}
+
 fn mesh() -> Vec<Definition> {
     vec![
         Definition {
@@ -77,7 +87,7 @@ fn mesh() -> Vec<Definition> {
                 Kind::AuthorizationPolicy,
                 "Who may connect to which workloads",
                 "ap",
-                AuthorizationPolicySpec::schema(),
+                authorization_policy(),
             )
         },
         Definition {
@@ -175,7 +185,11 @@ impl Definition {
             .iter()
             .map(|name| ((*name).to_owned(), json!({"type": "string"})))
             .collect();
-        condition.insert("observedGeneration".to_owned(), json!({"type": "integer"}));
+        // Istio writes it as a string.
+        condition.insert(
+            "observedGeneration".to_owned(),
+            json!({"x-kubernetes-int-or-string": true}),
+        );
         let mut status = json!({
             "type": "object", "x-kubernetes-preserve-unknown-fields": true,
             "properties": {"conditions": {
@@ -192,6 +206,7 @@ impl Definition {
         }
         let schema = json!({"openAPIV3Schema": {
             "type": "object", "description": self.description,
+            "x-kubernetes-preserve-unknown-fields": true,
             "properties": {"spec": self.spec, "status": status},
         }});
         let versions: Vec<Value> = self
@@ -343,14 +358,21 @@ fn known(value: &Value, schema: &Value, at: &str) {
 
 #[test]
 fn deploy_holds_the_definitions_that_follow_from_the_types() {
-    for (file, head, definitions) in files() {
+    let all = files().into_iter().flat_map(|file| file.2);
+    let policies = all.flat_map(|one| admission::objects(one.kind, &one.spec));
+    let definitions = files().map(|(file, head, definitions)| {
+        let objects = definitions.iter().map(Definition::object);
+        (file, head, objects.collect::<Vec<_>>())
+    });
+    let policies = ("admission.yaml", admission::HEAD, policies.collect());
+    for (file, head, objects) in definitions.into_iter().chain([policies]) {
         let file = format!("{DEPLOY}/{file}");
         let mut expected = head.to_owned();
-        for (position, definition) in definitions.iter().enumerate() {
+        for (position, object) in objects.iter().enumerate() {
             if position > 0 {
                 expected.push_str("---\n");
             }
-            yaml(&definition.object(), 0, &mut expected);
+            yaml(object, 0, &mut expected);
         }
         if std::env::vars().any(|(name, _)| name == "BLESS") {
             std::fs::write(&file, &expected).expect("written");

@@ -19,6 +19,8 @@ mod service_entry;
 pub mod virtual_service;
 
 #[cfg(test)]
+mod admission;
+#[cfg(test)]
 mod definitions;
 
 pub use defect::{Defect, Loss};

@@ -11,9 +11,9 @@ spec:
     - source:
         principals: [cluster.local/ns/shop/sa/web, "*/sa/reader"]
         notNamespaces: [test]
-        serviceAccounts: [shop/web]
         ipBlocks: [10.0.0.0/8]
         notRemoteIpBlocks: [192.0.2.0/24]
+    - source: {serviceAccounts: [shop/web]}
     - source: {requestPrincipals: ["issuer.example.com/*"], trustDomains: [cluster.local]}
     to:
     - operation:
@@ -55,9 +55,16 @@ spec:
   resolution: STATIC
   endpoints:
   - {address: 192.0.2.1, ports: {https: 9443}, labels: {version: v1}, locality: eu/a/1, weight: 3, network: other, serviceAccount: far}
-  workloadSelector: {labels: {app: far}}
   exportTo: ["."]
   subjectAltNames: [spiffe://cluster.local/ns/far/sa/far]
+---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: machines, namespace: shop}
+spec:
+  hosts: [machines.example.com]
+  resolution: STATIC
+  workloadSelector: {labels: {app: far}}
 ---
 apiVersion: networking.istio.io/v1
 kind: WorkloadEntry
