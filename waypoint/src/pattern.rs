@@ -5,7 +5,11 @@
 //! In: what a route says, written for RE2. Out: a matcher, or why it can't be one. Classes such as `\d` and `\w` are
 //! ASCII, as in RE2, and values are bytes, since headers need not be text.
 
+mod budget;
+
 use regex::bytes::{Captures, Regex, RegexBuilder};
+
+pub(crate) use self::budget::{charging, with_budgets};
 
 /// Longest expression taken, in bytes. Gateway API allows 4096 for a header's.
 const LONGEST: usize = 4096;
@@ -44,6 +48,9 @@ pub enum BadPattern {
     /// Compiled it would take too much memory.
     #[error("it takes more than {SIZE} bytes when compiled")]
     Large,
+    /// Its namespace's other expressions for the same service leave no room for it.
+    #[error("the regular expressions of one namespace for one service may take {} MiB in total, and these take more", budget::TOTAL >> 20)]
+    Budget,
     /// It is not one.
     #[error("{0}")]
     Syntax(String),
@@ -61,9 +68,13 @@ impl Pattern {
         if expression.len() > LONGEST {
             return Err(BadPattern::Long(expression.len()));
         }
-        // By itself first: what is only valid between the parentheses below (`a)|(b`) is not valid.
-        build(expression)?;
-        build(&format!(r"\A(?:{expression})\z")).map(Self)
+        // By itself first: what is only valid between these parentheses (`a)|(b`) is not valid.
+        let anchored = format!(r"\A(?:{expression})\z");
+        let compiled = budget::compile(&anchored, |size| {
+            build(expression, size)?;
+            build(&anchored, size)
+        });
+        compiled.map(Self)
     }
 
     /// Whether the whole value matches.
@@ -84,7 +95,7 @@ impl Substitution {
                 return Err(BadPattern::Long(length));
             }
         }
-        let expression = build(expression)?;
+        let expression = budget::compile(expression, |size| build(expression, size))?;
         let groups = expression.captures_len();
         let mut parts = Vec::new();
         let mut literal = String::new();
@@ -145,11 +156,11 @@ impl Substitution {
     }
 }
 
-fn build(expression: &str) -> Result<Regex, BadPattern> {
+fn build(expression: &str, size: usize) -> Result<Regex, BadPattern> {
     let built = RegexBuilder::new(expression)
         .unicode(false)
-        .size_limit(SIZE)
-        .dfa_size_limit(SIZE)
+        .size_limit(size)
+        .dfa_size_limit(size)
         .build();
     built.map_err(|error| match error {
         regex::Error::CompiledTooBig(_) => BadPattern::Large,

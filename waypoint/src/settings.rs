@@ -11,6 +11,7 @@ use crate::authorizer::{Asking, Authorizer};
 use crate::authz::{BadPolicy, Policy};
 use crate::connections::Carried;
 use crate::path::Normalization;
+use crate::pattern;
 use crate::telemetry::{self, Telemetry};
 use crate::token::{BadRule, TokenRule};
 
@@ -89,7 +90,9 @@ impl Settings {
             authorizers: authorizers.collect(),
             explain: waypoint.explain,
             closures: closures.collect(),
-            telemetry: telemetry::compiled(waypoint.telemetry.as_ref(), &waypoint.name),
+            telemetry: pattern::with_budgets(|| {
+                telemetry::compiled(waypoint.telemetry.as_ref(), &waypoint.name)
+            }),
         })
     }
 

@@ -13,7 +13,7 @@ use super::conditions::Conditions;
 use super::paths::{self, Part, Paths, Place, Test};
 use super::rule::{self, Rule, RuleName};
 use super::{Answer, Here, Reason, Request};
-use crate::pattern::Pattern;
+use crate::pattern::{self, Pattern};
 use crate::session::UnixTime;
 
 /// Routes, compiled.
@@ -67,24 +67,28 @@ impl HttpTable {
             rules: Vec::new(),
         };
         for route in ordered {
-            let limit = RuleName::limit(route);
-            for (place, wire) in route.rules.iter().enumerate() {
-                let mut problems: Vec<_> = limit.as_ref().err().cloned().into_iter().collect();
-                if wire.matches.is_empty() {
-                    table.add(&HttpMatch::default(), &mut problems);
-                }
-                for a_match in &wire.matches {
-                    table.add(a_match, &mut problems);
-                }
-                let name = RuleName::new(route, place, wire);
-                let limit = limit.as_ref().ok().cloned().flatten();
-                table.rules.push(rule::compile(name, wire, limit, problems));
-            }
+            pattern::charging(&route.namespace, || table.add_route(route));
         }
         if let Matches::ByPrecedence(matches) = &mut table.matches {
             matches.sort(|a_match| (a_match.conditions.specificity(), a_match.rule));
         }
         table
+    }
+
+    fn add_route(&mut self, route: &HttpRoute) {
+        let limit = RuleName::limit(route);
+        for (place, wire) in route.rules.iter().enumerate() {
+            let mut problems: Vec<_> = limit.as_ref().err().cloned().into_iter().collect();
+            if wire.matches.is_empty() {
+                self.add(&HttpMatch::default(), &mut problems);
+            }
+            for a_match in &wire.matches {
+                self.add(a_match, &mut problems);
+            }
+            let name = RuleName::new(route, place, wire);
+            let limit = limit.as_ref().ok().cloned().flatten();
+            self.rules.push(rule::compile(name, wire, limit, problems));
+        }
     }
 
     /// Adds a match of the rule that comes next.

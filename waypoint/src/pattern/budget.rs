@@ -1,0 +1,162 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The total limit on the memory of regular expressions.
+//!
+//! Each namespace has a budget of its own in each xDS resource, so one namespace's routes cannot use up another's. An
+//! expression is charged once, however many ports and rules repeat it. The budgets are local to the thread for the
+//! duration of [`with_budgets`], which keeps them out of the signature of everything that may hold an expression.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use regex::bytes::Regex;
+
+use super::{BadPattern, SIZE};
+
+/// Bytes for the expressions of one namespace in one resource: 2,048 ordinary ones, or 128 of the largest.
+pub(super) const TOTAL: usize = 32 << 20;
+
+/// The library does not report sizes. An expression is charged the first of these limits under which it compiles.
+const SIZES: [usize; 3] = [SIZE / 16, SIZE / 4, SIZE];
+
+#[derive(Default)]
+struct Budgets {
+    /// Who is charged now; empty for telemetry.
+    namespace: String,
+    by_namespace: HashMap<String, Budget>,
+}
+
+#[derive(Default)]
+struct Budget {
+    spent: usize,
+    compiled: HashMap<String, Result<Regex, BadPattern>>,
+}
+
+thread_local! {
+    static BUDGETS: RefCell<Option<Budgets>> = const { RefCell::new(None) };
+}
+
+/// Compiles one resource with fresh budgets.
+pub(crate) fn with_budgets<T>(compile: impl FnOnce() -> T) -> T {
+    let outer = BUDGETS.replace(Some(Budgets::default()));
+    let compiled = compile();
+    BUDGETS.set(outer);
+    compiled
+}
+
+/// Charges the expressions that `compile` builds to a namespace.
+pub(crate) fn charging(namespace: &str, compile: impl FnOnce()) {
+    let charge = |namespace: &str| {
+        BUDGETS.with_borrow_mut(|budgets| {
+            if let Some(budgets) = budgets {
+                namespace.clone_into(&mut budgets.namespace);
+            }
+        });
+    };
+    charge(namespace);
+    compile();
+    charge("");
+}
+
+/// Calls `build` with growing size limits, and charges the result. Outside [`with_budgets`] there is no total limit.
+pub(super) fn compile(
+    expression: &str,
+    build: impl Fn(usize) -> Result<Regex, BadPattern>,
+) -> Result<Regex, BadPattern> {
+    BUDGETS.with_borrow_mut(|budgets| match budgets {
+        Some(Budgets {
+            namespace,
+            by_namespace,
+        }) => by_namespace
+            .entry(namespace.clone())
+            .or_default()
+            .compile(expression, build),
+        None => Budget::default().compile(expression, build),
+    })
+}
+
+impl Budget {
+    fn compile(
+        &mut self,
+        expression: &str,
+        build: impl Fn(usize) -> Result<Regex, BadPattern>,
+    ) -> Result<Regex, BadPattern> {
+        if let Some(compiled) = self.compiled.get(expression) {
+            return compiled.clone();
+        }
+        let (mut compiled, mut cost) = (Err(BadPattern::Large), 0);
+        for size in SIZES {
+            if self.spent + size > TOTAL {
+                compiled = Err(BadPattern::Budget);
+                break;
+            }
+            (compiled, cost) = (build(size), size);
+            if !matches!(compiled, Err(BadPattern::Large)) {
+                break;
+            }
+        }
+        // A failed attempt is charged too, which bounds the time that compiling takes.
+        self.spent += cost;
+        self.compiled
+            .insert(expression.to_owned(), compiled.clone());
+        compiled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::waypoint as wire;
+
+    use crate::route::Service;
+
+    fn table(namespace: &str, expressions: impl Iterator<Item = String>) -> wire::RouteTable {
+        let rules = expressions.map(|expression| wire::HttpRule {
+            matches: vec![wire::HttpMatch {
+                path: Some(wire::PathMatch {
+                    kind: Some(wire::path_match::Kind::Regex(expression)),
+                }),
+                ..wire::HttpMatch::default()
+            }],
+            ..wire::HttpRule::default()
+        });
+        wire::RouteTable {
+            client_namespace: namespace.into(),
+            http: vec![wire::HttpRoute {
+                namespace: namespace.into(),
+                rules: rules.collect(),
+                ..wire::HttpRoute::default()
+            }],
+            ..wire::RouteTable::default()
+        }
+    }
+
+    #[test]
+    fn a_namespace_over_its_budget_loses_only_its_own_further_rules() {
+        let large = |number| format!("/{number}/[a-z]{{3000}}");
+        let tables = vec![
+            table("greedy", (0..130).map(large)),
+            table("repeats", (0..200).map(|_| large(0))),
+            table(
+                "shop",
+                (0..200).map(|number| format!(r"/v{number}/users/[0-9a-f]{{32}}/\w+")),
+            ),
+        ];
+        let service = Service::compile(&wire::Service {
+            namespace: "shop".into(),
+            hostname: "app".into(),
+            ports: vec![wire::Port {
+                number: 80,
+                tables,
+                ..wire::Port::default()
+            }],
+            ..wire::Service::default()
+        });
+        let service = service.unwrap();
+        let refused: Vec<_> = service.problems().collect();
+        let names: Vec<_> = refused
+            .iter()
+            .map(|(rule, _)| (&*rule.namespace, &*rule.rule))
+            .collect();
+        assert_eq!(names, [("greedy", "#128"), ("greedy", "#129")]);
+        assert!(refused[0].1.contains("32 MiB in total"), "{refused:?}");
+    }
+}
