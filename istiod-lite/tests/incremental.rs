@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use cluster::{Event, Kind, Object, ObjectKey, kinds};
 use istiod_lite::{
-    catalogue::Place,
+    catalogue::{Place, ResourceType},
     index::{Changes, Index},
     translate::Mesh,
 };
@@ -823,4 +823,69 @@ fn what_is_for_another_revision_is_as_if_it_were_not_there() {
     assert!(problems.concat().contains("green"), "{problems:?}");
     assert_eq!(told(&mut index, [policy(Some("blue"))]), name);
     assert_eq!(index.problems().count(), 0);
+}
+
+#[test]
+fn a_foreign_routes_waypoint_follows_the_policies_of_a_backend_behind_another_waypoint() {
+    use prost::Message as _;
+
+    let namespace = |name: &str| {
+        let metadata = |object: &str| json!({"name": object, "namespace": name});
+        [
+            object::<kinds::Namespace>(
+                json!({"metadata": {"name": name, "labels": {"istio.io/use-waypoint": "w"}}}),
+            ),
+            object::<kinds::Gateway>(json!({
+                "metadata": metadata("w"),
+                "spec": {"listeners": [{"name": "m", "port": 15008, "protocol": "HBONE"}]},
+                "status": {"addresses": [{"type": "Hostname", "value": format!("w.{name}")}]},
+            })),
+            object::<kinds::Service>(json!({
+                "metadata": metadata("a"),
+                "spec": {"ports": [{"port": 80, "name": "http"}]},
+            })),
+        ]
+    };
+    let route = object::<kinds::HTTPRoute>(json!({
+        "metadata": {"name": "r", "namespace": "y"},
+        "spec": {"parentRefs": [{"group": "", "kind": "Service", "namespace": "x", "name": "a"}],
+                 "rules": [{"backendRefs": [{"name": "a", "port": 80}]}]},
+    }));
+    let policy = |policy: &str, group: &str, kind: &str, name: &str| {
+        object::<kinds::AuthorizationPolicy>(json!({
+            "metadata": {"name": policy, "namespace": "y"},
+            "spec": {"targetRefs": [{"group": group, "kind": kind, "name": name}], "action": "DENY", "rules": [{}]},
+        }))
+    };
+    let (mut index, mut held) = (Index::new(mesh()), Held::default());
+    let mut policies_after = |events: Vec<Event>| {
+        held.hear(index.apply(events));
+        let mut served = held
+            .0
+            .iter()
+            .filter(|(place, _)| place.of == ResourceType::WaypointService);
+        let (_, body) = served
+            .find(|(place, _)| place.name.starts_with("x/"))
+            .unwrap();
+        let backends = proto::waypoint::Service::decode(&**body).unwrap().backends;
+        assert_eq!(backends.len(), 1);
+        let policies = backends[0].policies.iter();
+        policies
+            .map(|policy| policy.name.clone())
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+    let objects = namespace("x")
+        .into_iter()
+        .chain(namespace("y"))
+        .chain([route]);
+    assert_eq!(policies_after(objects.map(Event::Applied).collect()), "");
+    let of_service = policy("p", "", "Service", "a");
+    assert_eq!(
+        policies_after(vec![Event::Applied(of_service.clone())]),
+        "p"
+    );
+    let of_waypoint = policy("q", "gateway.networking.k8s.io", "Gateway", "w");
+    assert_eq!(policies_after(vec![Event::Applied(of_waypoint)]), "q p");
+    assert_eq!(policies_after(vec![Event::Deleted(of_service.key())]), "q");
 }

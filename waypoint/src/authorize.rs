@@ -16,6 +16,7 @@ use spiffe::SpiffeId;
 use crate::authz::{self, Access, Custom, Decision, Policy, Request, ServerName};
 use crate::connections::Carried;
 use crate::destination::Unserved;
+use crate::foreign::Routed;
 use crate::route;
 use crate::settings::Settings;
 use crate::state::Known;
@@ -36,6 +37,8 @@ pub struct Facts {
     pub service: Option<NamespacedHostname>,
     /// Which server the client's TLS asks for, once somebody has looked: none, or this one.
     pub server_name: OnceLock<Option<Box<str>>>,
+    /// Where a foreign TCP or TLS route has sent it.
+    pub routed: OnceLock<Box<Routed>>,
 }
 
 /// The policies that the waypoint's own pod names, and those names that are not known.
@@ -79,6 +82,8 @@ pub fn decide(policies: &PolicySet, facts: &Facts) -> Verdict {
 pub struct Rules {
     pub settings: Arc<Settings>,
     service: Option<Arc<route::Service>>,
+    /// False for a foreign route's backend that this waypoint does not serve: the waypoint's own rules are not for it.
+    is_served: bool,
 }
 
 impl Rules {
@@ -88,14 +93,38 @@ impl Rules {
     /// If the control plane has not told of them: nobody passes without.
     pub fn of(known: &Known, service: Option<&NamespacedHostname>) -> Result<Self, Unserved> {
         let settings = known.settings.clone().ok_or(Unserved::Unsettled)?;
-        let told = |key: &NamespacedHostname| {
-            let served = known.served.get(key).cloned();
-            served.ok_or_else(|| Unserved::NotTold(key.clone()))
-        };
         Ok(Self {
             settings,
-            service: service.map(told).transpose()?,
+            service: service.map(|key| known.service(key)).transpose()?,
+            is_served: true,
         })
+    }
+
+    /// Those for another service that this waypoint serves.
+    pub fn of_served(self, service: &Arc<route::Service>) -> Self {
+        Self {
+            service: Some(Arc::clone(service)),
+            ..self
+        }
+    }
+
+    /// Those for a backend of this service's foreign routes that another waypoint serves, if they are known.
+    pub fn of_backend(self, backend: &NamespacedHostname) -> Option<Self> {
+        let service = Arc::clone(self.service.as_ref()?.backend(backend)?);
+        Some(Self {
+            service: Some(service),
+            is_served: false,
+            ..self
+        })
+    }
+
+    /// Those for a backend without a waypoint.
+    pub fn without_policies(self) -> Self {
+        Self {
+            service: None,
+            is_served: false,
+            ..self
+        }
     }
 
     /// Why nothing passes, whoever asks: a service says so in its routes.
@@ -106,9 +135,13 @@ impl Rules {
         }
     }
 
+    fn of_waypoint<'s, T>(&self, all: &'s [T]) -> &'s [T] {
+        if self.is_served { all } else { &[] }
+    }
+
     fn policies(&self) -> impl Iterator<Item = &Policy> + Clone {
         let own = self.service.iter().flat_map(|service| service.policies());
-        self.settings.policies.iter().chain(own)
+        self.of_waypoint(&self.settings.policies).iter().chain(own)
     }
 
     /// What is told of requests.
@@ -134,7 +167,7 @@ impl Rules {
 
     fn tokens(&self) -> impl Iterator<Item = &TokenRule> + Clone {
         let own = self.service.iter().flat_map(|service| service.tokens());
-        self.settings.tokens.iter().chain(own)
+        self.of_waypoint(&self.settings.tokens).iter().chain(own)
     }
 
     /// The headers that only a verified token may fill.

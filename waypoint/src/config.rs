@@ -20,6 +20,7 @@ use ops::variables::{ConfigError, Reader};
 use spiffe::{SpiffeId, TrustDomain};
 
 pub use self::variables::VARIABLES;
+use crate::dial_guard::DialGuard;
 
 /// What the process was started with; parsing has no other input.
 pub struct Sources {
@@ -35,6 +36,8 @@ pub struct Config {
     pub ca: Endpoint,
     /// File with the token of the own service account.
     pub token: PathBuf,
+    /// File of certificate revocation lists.
+    pub crl: Option<PathBuf>,
     pub secret_ttl: Duration,
     pub hbone: hbone::Config,
     pub limits: Limits,
@@ -42,6 +45,7 @@ pub struct Config {
     pub drain_idle_timeout: Duration,
     /// The protocols that a request may upgrade to.
     pub upgrades: Vec<HeaderValue>,
+    pub dial_guard: DialGuard,
     pub workers: usize,
     pub log: LogConfig,
     pub ports: Ports,
@@ -99,6 +103,8 @@ impl Config {
         let xds = endpoint(&mut reader, "XDS_ADDRESS", "XDS_ROOT_CA");
         let ca = endpoint(&mut reader, "CA_ADDRESS", "CA_ROOT_CA");
         let token = reader.text_with_default("AUTH_TOKEN").into();
+        let crl = reader.text("CRL_PATH").filter(|path| !path.is_empty());
+        let crl = crl.map(PathBuf::from);
         let secret_ttl = reader.duration("SECRET_TTL");
         let hbone = hbone(&mut reader);
         let limits = Limits {
@@ -110,6 +116,10 @@ impl Config {
         let drain_deadline = drain_deadline(&mut reader);
         let drain_idle_timeout = reader.duration("DRAIN_IDLE_TIMEOUT");
         let upgrades = upgrades(&mut reader);
+        let dial_guard = DialGuard {
+            allow_link_local: reader.either("ALLOW_LINK_LOCAL_ENDPOINTS", true, false),
+            exempt: Vec::new(),
+        };
         let workers = workers(&mut reader, sources.cpus);
         let log = log(&mut reader);
         let effective = reader.finish()?;
@@ -118,12 +128,14 @@ impl Config {
             xds,
             ca,
             token,
+            crl,
             secret_ttl,
             hbone,
             limits,
             drain_deadline,
             drain_idle_timeout,
             upgrades,
+            dial_guard,
             workers,
             log,
             ports: Ports {

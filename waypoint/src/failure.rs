@@ -14,6 +14,7 @@ use http::StatusCode;
 use mesh::NoEndpoint;
 
 use crate::destination::Unserved;
+use crate::dial_guard::ForbiddenAddress;
 use crate::resilience::limits::Overflow;
 use crate::token::BadToken;
 
@@ -67,6 +68,11 @@ pub enum Failure {
     Connect {
         to: SocketAddr,
         error: Arc<io::Error>,
+    },
+    #[error("refusing to connect to {to}: {reason}")]
+    ForbiddenAddress {
+        to: SocketAddr,
+        reason: ForbiddenAddress,
     },
     #[error("connecting to {to} took longer than {limit:?}")]
     ConnectTimeout { to: SocketAddr, limit: Duration },
@@ -193,6 +199,7 @@ impl Failure {
             Self::NoEndpoint { .. } | Self::Unreachable { .. } => Flag::NoHealthyUpstream,
             Self::Unresolved { .. }
             | Self::Connect { .. }
+            | Self::ForbiddenAddress { .. }
             | Self::ConnectTimeout { .. }
             | Self::Tunnel(_)
             | Self::Tls { .. }
@@ -223,7 +230,12 @@ impl Failure {
             | Self::ClientTls(_) => StatusCode::BAD_REQUEST,
             Self::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
-            Self::Unserved(Unserved::OwnPod(_) | Unserved::Unsettled | Unserved::NotTold(_))
+            Self::Unserved(
+                Unserved::OwnPod(_)
+                | Unserved::Unsettled
+                | Unserved::NotTold(_)
+                | Unserved::Rejected(_),
+            )
             | Self::ClientHandshake(_)
             | Self::Revoked(_)
             | Self::Certificate(_)
@@ -235,6 +247,7 @@ impl Failure {
             | Self::Unreachable { .. }
             | Self::Unresolved { .. }
             | Self::Connect { .. }
+            | Self::ForbiddenAddress { .. }
             | Self::ConnectTimeout { .. }
             | Self::Tunnel(_)
             | Self::Tls { .. }
@@ -245,11 +258,17 @@ impl Failure {
         }
     }
 
+    /// Whether a policy or the dial guard refused it.
+    pub fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Denied(_) | Self::ForbiddenAddress { .. })
+    }
+
     /// Whether another endpoint may do better: nothing was delivered, and nobody but this one is at fault.
     pub fn is_the_endpoints(&self) -> bool {
         match self {
             Self::Unresolved { .. }
             | Self::Connect { .. }
+            | Self::ForbiddenAddress { .. }
             | Self::ConnectTimeout { .. }
             | Self::Tls { .. } => true,
             Self::Tunnel(error) => !matches!(

@@ -94,6 +94,12 @@ impl Conversation {
         }
     }
 
+    /// Whether a route of this namespace is foreign to the service that the client called.
+    pub fn is_foreign(&self, route_namespace: &str) -> bool {
+        let service = self.destination.service();
+        service.is_some_and(|service| *service.namespace != *route_namespace)
+    }
+
     /// Made with the first request.
     pub fn introduction(&self) -> &Introduction {
         self.introduction.get_or_init(|| {

@@ -21,6 +21,7 @@ pub mod app;
 pub mod listener;
 
 pub mod destination;
+pub mod dial_guard;
 
 pub mod authorize;
 pub mod authorizer;
@@ -45,6 +46,7 @@ pub mod pool;
 pub mod tls;
 pub mod upstream;
 
+pub mod foreign;
 pub mod framing;
 pub mod hygiene;
 pub mod path;

@@ -235,6 +235,7 @@ impl Arrival {
             destination_ips: [destination.ip()].into(),
             service: None,
             server_name: OnceLock::new(),
+            routed: OnceLock::new(),
         }
     }
 

@@ -198,6 +198,7 @@ async fn reach(waypoint: &Waypoint, worker: WorkerId, to: &Collector) -> Result<
             service: service.ok_or_else(unknown)?,
             port: *port,
             policy: Arc::default(),
+            caller: None,
         }
     };
     let own = &waypoint.own;

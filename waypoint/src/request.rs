@@ -17,6 +17,7 @@ mod mirror;
 mod once;
 mod outgoing;
 mod read;
+mod reauthorize;
 mod reply;
 mod target;
 mod upgrade;
@@ -37,6 +38,7 @@ use self::read::read;
 pub use self::reply::Reply;
 use self::target::PortNow;
 use self::upgrade::Wish;
+use crate::authorize::Facts;
 use crate::body::{AnyBody, Downward, Upward};
 use crate::exchange::Exchange;
 use crate::framing::Verdict;
@@ -77,6 +79,7 @@ pub async fn respond(
         conversation: &conversation,
         exchange,
         for_client: ForClient::default(),
+        backend_facts: None,
     });
     match Box::pin(life.run(head, body, framed)).await {
         Ok(Done::Answered(mut response, answered)) => {
@@ -113,6 +116,8 @@ struct Life<'c> {
     conversation: &'c Arc<Conversation>,
     exchange: Box<Exchange>,
     for_client: ForClient,
+    /// Set once the request is authorized for the backend of a foreign route.
+    backend_facts: Option<Box<Facts>>,
 }
 
 impl Life<'_> {
@@ -154,11 +159,21 @@ impl Life<'_> {
             Box::pin(tokio::time::sleep(delay)).await;
             begun = Instant::now();
         }
+        let mut rewritten = None;
         let (forward, target) = match answer {
             None => (None, self.meant(port.as_ref().map(PortNow::get))),
             Some(Answer::Forward(forward)) => {
                 self.exchange.by_route(Arc::clone(&forward.rule.text));
-                let target = self.routed(forward.destination)?;
+                let to = forward.destination;
+                let target;
+                if self.conversation.is_foreign(&forward.rule.name.namespace) {
+                    let request =
+                        self.rewrite(&rules, (&head, &asked), token.as_ref(), &forward)?;
+                    let request = rewritten.insert(Box::new(request));
+                    (head, target, body) = Box::pin(self.reauthorize(request, to, body)).await?;
+                } else {
+                    target = self.routed(to, None)?;
+                }
                 (Some(forward), target)
             }
             Some(Answer::Here(here)) => return Err(self.local(here)),
@@ -171,10 +186,18 @@ impl Life<'_> {
         let timeouts = forward
             .as_ref()
             .map_or(Timeouts::default(), |forward| forward.timeouts);
-        let outgoing = self.outgoing(head, &asked, forward.as_ref())?;
+        let outgoing = match &rewritten {
+            Some(rewritten) => self.outgoing(head, &rewritten.asked, None)?,
+            None => self.outgoing(head, &asked, forward.as_ref())?,
+        };
         let is_empty = body.is_end_stream();
         if let Some(forward) = &forward {
-            self.mirror(forward, &outgoing, &mut body, is_empty);
+            self.mirror(
+                (forward, rewritten.as_deref()),
+                &outgoing,
+                &mut body,
+                is_empty,
+            );
         }
         let asked = Asked {
             head: outgoing,

@@ -25,9 +25,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use mesh::NamespacedHostname;
 use serde_json::{Map, Value};
 
 use crate::authz::{BadPolicy, Policy};
+use crate::pattern;
 use crate::resilience::traffic::TrafficPolicy;
 use crate::telemetry::{self, Telemetry};
 use crate::token::{BadRule, TokenRule};
@@ -232,6 +234,8 @@ pub struct Service {
     ports: HashMap<u16, Port>,
     policies: Box<[Policy]>,
     tokens: Box<[TokenRule]>,
+    /// The policies and token rules of the backends of its foreign routes that other waypoints serve.
+    backends: HashMap<NamespacedHostname, Arc<Self>>,
     /// What is told of its requests; none: as the waypoint has it.
     pub telemetry: Option<Arc<Telemetry>>,
 }
@@ -264,6 +268,10 @@ impl Service {
     /// # Errors
     /// If it can't be told what the resource is about; then none of it may be used.
     pub fn compile(service: &proto::waypoint::Service) -> Result<Self, BadService> {
+        pattern::with_budgets(|| Self::compile_parts(service))
+    }
+
+    fn compile_parts(service: &proto::waypoint::Service) -> Result<Self, BadService> {
         for (field, value) in [
             ("namespace", &service.namespace),
             ("hostname", &service.hostname),
@@ -281,7 +289,13 @@ impl Service {
                 return Err(BadService::PortTwice(number));
             }
         }
+        // Another namespace's mistake must not reject this service. A backend that is left out is refused.
+        let backends = service.backends.iter().filter_map(|backend| {
+            let key = NamespacedHostname::new(&*backend.namespace, &*backend.hostname);
+            Some((key, Arc::new(Self::compile(backend).ok()?)))
+        });
         Ok(Self {
+            backends: backends.collect(),
             namespace: service.namespace.as_str().into(),
             hostname: service.hostname.as_str().into(),
             ports,
@@ -299,6 +313,11 @@ impl Service {
     /// The policies that are for it alone.
     pub fn policies(&self) -> &[Policy] {
         &self.policies
+    }
+
+    /// What applies at a backend of its foreign routes that another waypoint serves.
+    pub fn backend(&self, key: &NamespacedHostname) -> Option<&Arc<Self>> {
+        self.backends.get(key)
     }
 
     /// One of its ports; none where it has no such.
@@ -358,6 +377,18 @@ impl Port {
     pub fn table(&self, client_namespace: &str) -> Option<&Table> {
         let own = self.by_namespace.get(client_namespace);
         own.or(self.for_all.as_ref())
+    }
+
+    /// Whether its routes refuse everything, as when the control plane cannot honour a plugin or a traffic policy.
+    pub fn is_closed(&self) -> bool {
+        self.by_namespace.is_empty()
+            && match &self.for_all {
+                Some(Table::Http(table)) => {
+                    table.rules().next().is_some() && table.rules().all(Rule::is_invalid)
+                }
+                Some(Table::Tcp(table)) => table.is_invalid(),
+                Some(Table::Tls(_)) | None => false,
+            }
     }
 
     fn tables(&self) -> impl Iterator<Item = &Table> {

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use hbone::{End as RelayEnd, Heard, Incoming, Outcome, Side, Stop, Stream, relay_streams};
-use rand::Rng;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -20,6 +19,7 @@ use tokio::time::timeout;
 use crate::authorize::Rules;
 use crate::destination::Destination;
 use crate::failure::{Failure, Flag};
+use crate::foreign::{Backend, Routed};
 use crate::hello::{self, Asked, Hello};
 use crate::http::Conversation;
 use crate::record::{Connection, Decided, Labels, Near, Opening};
@@ -47,9 +47,8 @@ pub async fn serve(conversation: &Conversation, mut incoming: Box<Incoming>) {
     };
     // Boxed: large, and over soon, while what follows lives for days.
     let connected = Box::pin(async {
-        let destination = destination(conversation, None, &mut rand::rng())?;
         tokio::select! {
-            connected = upstream::connect(waypoint, arrival, &destination) => connected,
+            connected = connect(conversation, None) => connected,
             gone = incoming.abandoned() => Err(Failure::ClientGone(gone.to_string().into())),
         }
     });
@@ -137,8 +136,7 @@ async fn by_name(conversation: &Conversation, incoming: Box<Incoming>, decided: 
         };
         let name = conversation.tracked.facts().server_name.get();
         let name = name.and_then(Option::as_deref);
-        let destination = destination(conversation, name, &mut rand::rng())?;
-        let upstream = upstream::connect(waypoint, arrival, &destination).await?;
+        let upstream = connect(conversation, name).await?;
         Ok((upstream, decided))
     };
     match Box::pin(connected).await {
@@ -213,34 +211,67 @@ async fn hello(client: &mut Stream, near: &mut BytesMut) -> Result<Asked, Failur
     Err(broke("its first message is too long".to_owned()))
 }
 
-/// Where the routes send it, if they concern its client; else what it was meant for.
-fn destination(
+/// Connects to where the routes send it, if they concern its client; else to what it was meant for.
+async fn connect(
     conversation: &Conversation,
     server_name: Option<&str>,
-    rng: &mut impl Rng,
-) -> Result<Destination, Failure> {
-    let meant = &conversation.destination;
-    let client = conversation.arrival.identity.namespace();
-    let answer = match meant.port().and_then(|port| port.table(client)) {
-        Some(Table::Tcp(table)) => table.answer(rng),
-        Some(Table::Tls(table)) => table.answer(server_name, rng),
-        Some(Table::Http(_)) | None => return Ok(meant.clone()),
+) -> Result<Upstream, Failure> {
+    let Conversation {
+        waypoint,
+        arrival,
+        destination: meant,
+        tracked,
+        ..
+    } = conversation;
+    let client = arrival.identity.namespace();
+    let (answer, namespace) = match meant.port().and_then(|port| port.table(client)) {
+        Some(Table::Tcp(table)) => (table.answer(&mut rand::rng()), Some(table.namespace())),
+        Some(Table::Tls(table)) => (
+            table.answer(server_name, &mut rand::rng()),
+            table.namespace(server_name),
+        ),
+        Some(Table::Http(_)) | None => return upstream::connect(waypoint, arrival, meant).await,
     };
     let to = answer.map_err(|reason| Failure::Routed {
         flag: Flag::NoRoute,
         reason: reason.to_string().into(),
     })?;
-    let known = conversation.waypoint.state.read();
-    let service = known.mesh.service(&to.namespace, &to.hostname);
-    let service = service.cloned().ok_or_else(|| Failure::Routed {
-        flag: Flag::NoRoute,
-        reason: format!("no service {}/{} is known", to.namespace, to.hostname).into(),
-    })?;
-    Ok(Destination::Routed {
-        service,
-        port: to.port,
-        policy: Arc::clone(&to.policy),
-    })
+    let is_foreign = namespace.is_none_or(|namespace| conversation.is_foreign(namespace));
+    let facts = tracked.facts();
+    let destination = {
+        let known = waypoint.state.read();
+        let service = known.mesh.service(&to.namespace, &to.hostname);
+        let service = service.cloned().ok_or_else(|| Failure::Routed {
+            flag: Flag::NoRoute,
+            reason: format!("no service {}/{} is known", to.namespace, to.hostname).into(),
+        })?;
+        let mut caller = None;
+        if is_foreign {
+            let backend = Backend::of(&known, facts, to).map_err(Failure::Denied)?;
+            backend.check_connection().map_err(Failure::Denied)?;
+            caller = backend.caller;
+        }
+        Destination::Routed {
+            service,
+            port: to.port,
+            policy: Arc::clone(&to.policy),
+            caller,
+        }
+    };
+    let upstream = upstream::connect(waypoint, arrival, &destination).await?;
+    if is_foreign {
+        let routed = facts.routed.get_or_init(|| {
+            Box::new(Routed {
+                to: to.clone(),
+                chosen: upstream.chosen.clone(),
+            })
+        });
+        // A policy may have changed while it connected. From here on each change checks it.
+        routed
+            .check(&waypoint.state.read(), facts)
+            .map_err(Failure::Denied)?;
+    }
+    Ok(upstream)
 }
 
 /// Copies both ways, behind what was heard already.

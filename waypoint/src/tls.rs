@@ -66,6 +66,11 @@ struct Shown {
 }
 
 impl Tls {
+    /// Whether the server is shown a client certificate.
+    pub fn has_client_certificate(&self) -> bool {
+        self.shown.is_some()
+    }
+
     /// # Errors
     /// Names the field that can't be honoured.
     pub fn compile(wire: &wire::Tls) -> Result<Self, String> {

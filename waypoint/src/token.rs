@@ -59,6 +59,8 @@ pub struct BadRule {
 pub struct Accepted {
     /// Those whose words count are lists of them.
     pub claims: Map<String, Value>,
+    /// The headers with good tokens that were removed from the request.
+    pub consumed: HeaderMap,
 }
 
 impl TokenRule {
@@ -158,20 +160,22 @@ pub fn authenticate<'r>(
     if let (true, Some(why)) = (good.is_empty(), refused) {
         return Err(why);
     }
+    let mut consumed = HeaderMap::new();
     for (rule, found, claims) in good {
+        if let Some(name) = found.header.as_ref().filter(|_| !rule.forward) {
+            for value in head.headers.get_all(name) {
+                consumed.append(name, value.clone());
+            }
+            head.headers.remove(name);
+        }
         rule.edit(&found, &claims, &mut head.headers);
-        accepted.get_or_insert_with(|| Accepted {
-            claims: rule.in_words(claims),
-        });
+        accepted.get_or_insert_with(|| rule.in_words(claims));
     }
-    Ok(accepted)
+    Ok(accepted.map(|claims| Accepted { claims, consumed }))
 }
 
 impl TokenRule {
     fn edit(&self, found: &Found, claims: &Map<String, Value>, headers: &mut HeaderMap) {
-        if let (false, Some(name)) = (self.forward, &found.header) {
-            headers.remove(name);
-        }
         if let Some(name) = &self.payload_header
             && let Some(payload) = found.token.split('.').nth(1)
             && let Ok(value) = HeaderValue::from_str(payload)

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use crate::destination::Destination;
-use crate::endpoints::{Asked, Begun, Chosen, Using, Way};
+use crate::endpoints::{Asked, Begun, Choice, Chosen, Using, Way};
 use crate::failure::Failure;
 use crate::listener::Arrival;
 use crate::resilience::affinity::Facts;
@@ -103,8 +103,7 @@ pub async fn connect(
         let endpoint = chosen.endpoint();
         let using = waypoint.endpoints.begin(&observed, endpoint.clone());
         let reached = async {
-            let own = waypoint.own.address;
-            let chosen = waypoint.hostnames.settle(chosen, own).await?;
+            let chosen = settle(waypoint, destination, chosen).await?;
             let limits = &policy.connections;
             let wanted = (limits, None);
             let leg = reach(waypoint, arrival, destination, wanted, &chosen).await?;
@@ -132,6 +131,33 @@ pub async fn connect(
             }
         }
     }
+}
+
+/// Resolves the address of an endpoint. The client of a foreign route must be allowed there.
+pub async fn settle(
+    waypoint: &Waypoint,
+    destination: &Destination,
+    choice: Choice,
+) -> Result<Chosen, Failure> {
+    let mut chosen = waypoint
+        .hostnames
+        .settle(choice, waypoint.own.address)
+        .await?;
+    if chosen.workload.is_declared() && !matches!(chosen.way, Way::Gateway(_)) {
+        let mesh = &waypoint.state.read().mesh;
+        let own = crate::destination::own_workload(mesh, &waypoint.own)?;
+        chosen = crate::endpoints::declared::follow(mesh, own, chosen, &mut rand::rng())?;
+    }
+    if let Destination::Routed {
+        service,
+        caller: Some(caller),
+        ..
+    } = destination
+    {
+        let checked = caller.check_endpoint(&waypoint.state.read(), service, &chosen);
+        checked.map_err(Failure::Denied)?;
+    }
+    Ok(chosen)
 }
 
 /// One attempt, for a version of HTTP, or for bytes of any kind.
@@ -199,6 +225,10 @@ async fn way_to(
     chosen: &Chosen,
 ) -> Result<Leg, Failure> {
     let to = chosen.address;
+    let checked = waypoint
+        .dial_guard
+        .check(to.ip(), &waypoint.own, &waypoint.state.read().mesh);
+    checked.map_err(|reason| Failure::ForbiddenAddress { to, reason })?;
     match &chosen.way {
         Way::Plain => match timeout(CONNECT_TIMEOUT, dial(to)).await {
             Ok(Ok(socket)) => Ok(Leg::Plain(socket)),

@@ -16,6 +16,7 @@ use crate::config::{Limits, Own};
 use crate::connection::Habits;
 use crate::connections::{Carried, Connections};
 use crate::destination::own_workload;
+use crate::dial_guard::DialGuard;
 use crate::endpoints::{Chosen, Endpoints, Observed};
 use crate::hostnames::Hostnames;
 use crate::memory::Memory;
@@ -46,6 +47,7 @@ pub struct Waypoint {
     pub drain_idle_timeout: Duration,
     /// The protocols that a request may upgrade to.
     pub upgrades: Vec<HeaderValue>,
+    pub dial_guard: DialGuard,
     /// One permit for each connection that may be open.
     pub places: Arc<Semaphore>,
     pub draining: DrainSignal,
@@ -76,6 +78,7 @@ pub struct Parts {
     pub limits: Limits,
     pub drain_idle_timeout: Duration,
     pub upgrades: Vec<HeaderValue>,
+    pub dial_guard: DialGuard,
     pub draining: DrainSignal,
 }
 
@@ -101,6 +104,7 @@ impl Waypoint {
             limits: parts.limits,
             drain_idle_timeout: parts.drain_idle_timeout,
             upgrades: parts.upgrades,
+            dial_guard: parts.dial_guard,
             draining: parts.draining,
             habits: Habits::default(),
             hostnames: Hostnames::default(),
@@ -129,7 +133,13 @@ impl Waypoint {
             match Rules::of(&known, facts.service.as_ref()) {
                 Ok(rules) => rules
                     .carry(facts)
-                    .map_or_else(Verdict::Denied, |_| Verdict::Allowed),
+                    .and_then(|_| {
+                        facts
+                            .routed
+                            .get()
+                            .map_or(Ok(()), |routed| routed.check(&known, facts))
+                    })
+                    .map_or_else(Verdict::Denied, |()| Verdict::Allowed),
                 Err(unserved) => Verdict::Missing(unserved.to_string().into()),
             }
         })

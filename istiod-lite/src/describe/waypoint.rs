@@ -19,6 +19,8 @@ pub(super) fn service(service: &wire::Service) -> Value {
     out.add("ports", service.ports.iter().map(port).collect::<Vec<_>>());
     out.add("policies", policies(&service.policies));
     out.add("tokenRules", token_rules(&service.token_rules));
+    let backends = service.backends.iter().map(self::service);
+    out.add("backends", backends.collect::<Vec<_>>());
     out.add("telemetry", service.telemetry.as_ref().map(telemetry));
     out.into()
 }

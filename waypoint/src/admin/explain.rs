@@ -172,6 +172,7 @@ fn decided(asked: &mut Asked, known: &Known, told: &mut Told) -> Result<String, 
         destination_ips: destination_ips.into(),
         service: Some(asked.service.clone()),
         server_name: OnceLock::new(),
+        routed: OnceLock::new(),
     };
     let claims = token.as_ref().map(|token| &token.claims);
     let access = rules.asking(
@@ -220,6 +221,9 @@ fn decided(asked: &mut Asked, known: &Known, told: &mut Told) -> Result<String, 
             told.leads_to = Some(match &answer {
                 Answer::Forward(forward) => {
                     let to = forward.destination;
+                    if forward.rule.name.namespace != asked.service.namespace {
+                        told.notes.push("the route is from another namespace: the backend's policies apply too, and are not evaluated here");
+                    }
                     format!("{}/{}:{}", to.namespace, to.hostname, to.port)
                 }
                 Answer::Here(Here::Redirect {

@@ -57,6 +57,11 @@ pub const VARIABLES: &[Variable] = &[
         "./var/run/secrets/tokens/istio-token",
         "file with the token of the own service account",
     ),
+    variable(
+        "CRL_PATH",
+        "",
+        "file of certificate revocation lists, PEM or DER; watched for changes",
+    ),
     variable("SECRET_TTL", "24h", "validity asked for certificates"),
     variable(
         "MAX_TUNNELS",
@@ -82,6 +87,11 @@ pub const VARIABLES: &[Variable] = &[
         "HTTP_UPGRADES",
         "websocket",
         "protocols that a request may upgrade to, separated by commas; no policy sees what follows an upgrade",
+    ),
+    variable(
+        "ALLOW_LINK_LOCAL_ENDPOINTS",
+        "false",
+        "connect to link-local endpoints, such as a cloud's metadata service; any namespace's route can then name them",
     ),
     variable(
         "HBONE_ENGINE",

@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use super::read::Read;
 use super::reply::Reply;
 use super::{Life, now};
-use crate::authorize::Rules;
+use crate::authorize::{Facts, Rules};
 use crate::authorizer::Allowed;
 use crate::authz::{RuleRef, Verdict};
 use crate::body::AnyBody;
@@ -31,6 +31,12 @@ impl Life<'_> {
         } = &**self.conversation;
         let rules = Rules::of(&waypoint.state.read(), tracked.facts().service.as_ref());
         rules.map_err(|unserved| Failure::from(unserved).into())
+    }
+
+    /// The connection as policies see it: made to the service, or to the backend of a foreign route.
+    pub(super) fn facts(&self) -> &Facts {
+        let backend = self.backend_facts.as_deref();
+        backend.unwrap_or(self.conversation.tracked.facts())
     }
 
     /// What the tokens of the request say; from here on its headers tell of them what the endpoint is to know.
@@ -81,18 +87,15 @@ impl Life<'_> {
         tried: Option<RuleRef<'_>>,
     ) -> Result<(), Reply> {
         let Conversation {
-            waypoint,
-            arrival,
-            tracked,
-            ..
+            waypoint, arrival, ..
         } = &**self.conversation;
-        if let Some(why) = rules.closed(tracked.facts(), Carried::Requests) {
+        if let Some(why) = rules.closed(self.facts(), Carried::Requests) {
             let error = StatusCode::INTERNAL_SERVER_ERROR;
             return Err(Reply::of(error, Flag::None, why));
         }
         let request = asked.as_policies_see_it(head, token);
-        let access = rules.asking(tracked.facts(), request);
-        if let Some(memory) = &self.conversation.memory {
+        let access = rules.asking(self.facts(), request);
+        if let (Some(memory), None) = (&self.conversation.memory, &self.backend_facts) {
             memory.note(&access);
         }
         let mut decision = rules.decide(&access);

@@ -84,7 +84,7 @@ impl Life<'_> {
         let mut named: Vec<Custom<'r>> = Vec::new();
         if !rules.is_empty() {
             let request = asked.as_policies_see_it(head, None);
-            let access = rules.asking(self.conversation.tracked.facts(), request);
+            let access = rules.asking(self.facts(), request);
             for custom in rules.custom(&access) {
                 if named
                     .iter()
@@ -244,10 +244,7 @@ impl Life<'_> {
         told: Option<&Told>,
     ) -> Result<Answer, Silence> {
         let Conversation {
-            waypoint,
-            arrival,
-            tracked,
-            ..
+            waypoint, arrival, ..
         } = &**self.conversation;
         let path = asked.path_and_query();
         let path = path.map_err(|_| BadAnswer::Question("its path"))?;
@@ -261,7 +258,7 @@ impl Life<'_> {
                 principal: arrival.identity.as_str(),
             },
             destination: Party {
-                address: tracked.facts().destination,
+                address: self.facts().destination,
                 principal: waypoint.own.identity.as_str(),
             },
             at: SystemTime::now(),
@@ -327,6 +324,7 @@ impl Life<'_> {
             service: Arc::clone(service.map_err(Silence::Unknown)?),
             port: asking.port,
             policy: Arc::clone(&policy),
+            caller: None,
         };
         Ok(Target {
             observed: waypoint.endpoints.observed(&destination),

@@ -18,7 +18,7 @@ use super::reply::Reply;
 use super::target::Target;
 use super::upgrade::Wish;
 use crate::body::{self, AnyBody, Upward};
-use crate::endpoints::{Asked as Wanted, Choice, Using};
+use crate::endpoints::{Asked as Wanted, Choice, Chosen, Using};
 use crate::exchange::Exchange;
 use crate::failure::{Failure, Flag};
 use crate::http::Conversation;
@@ -29,7 +29,7 @@ use crate::resilience::limits::Work;
 use crate::resilience::retry::{Attempt, Next, Outcome, RetryPolicy, Stop};
 use crate::resilience::timeouts::{Deadlines, Expiry};
 use crate::session::Pin;
-use crate::upstream::Version;
+use crate::upstream::{self, Version};
 
 /// What is to be sent.
 pub(super) struct Asked {
@@ -145,6 +145,14 @@ impl Attempts<'_> {
                     }),
                 },
             };
+            if let Err(Failed { failure, .. }) = &sent
+                && failure.is_forbidden()
+            {
+                self.conversation
+                    .waypoint
+                    .recorder
+                    .denied(exchange.ends(), failure);
+            }
             let outcome = match &sent {
                 Ok((answer, _)) => Outcome::Status(answer.status().as_u16()),
                 Err(Failed {
@@ -238,12 +246,12 @@ impl Attempts<'_> {
     ) -> Result<(Response<Incoming>, Lease), Failed> {
         let (choice, using) = self.choose(tried)?;
         tried.push(choice.endpoint());
-        let waypoint = &self.conversation.waypoint;
-        let settled = waypoint.hostnames.settle(choice, waypoint.own.address);
-        let chosen = match settled.await {
+        let chosen = match self.settle(choice).await {
             Ok(chosen) => chosen,
             Err(failure) => {
-                using.failed(&failure);
+                if failure.is_the_endpoints() {
+                    using.failed(&failure);
+                }
                 return Err(failure.into());
             }
         };
@@ -298,6 +306,15 @@ impl Attempts<'_> {
                 }
             }
         }
+    }
+
+    pub(super) async fn settle(&self, choice: Choice) -> Result<Chosen, Failure> {
+        upstream::settle(
+            &self.conversation.waypoint,
+            &self.target.destination,
+            choice,
+        )
+        .await
     }
 
     pub(super) fn choose(&self, tried: &[Endpoint]) -> Result<(Choice, Using), Failure> {

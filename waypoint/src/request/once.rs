@@ -32,14 +32,12 @@ impl Attempts<'_> {
     ) -> Result<(Response<Incoming>, Held), Failure> {
         let (policy, observed) = (&self.target.policy, &self.target.observed);
         let under_way = observed.begin(Work::Request, &policy.limits)?;
-        let waypoint = &self.conversation.waypoint;
         let mut tried = Vec::new();
         loop {
             let (choice, using) = self.choose(&tried)?;
             tried.push(choice.endpoint());
             let reached = async {
-                let settled = waypoint.hostnames.settle(choice, waypoint.own.address);
-                let chosen = settled.await?;
+                let chosen = self.settle(choice).await?;
                 let lease = connection(self.conversation, &self.target, &chosen, version);
                 Ok::<_, Failure>((lease.await?, chosen.address))
             };

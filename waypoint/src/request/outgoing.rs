@@ -17,7 +17,7 @@ use crate::upstream::Version;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// A head that is ready to be sent.
 #[derive(Debug, Clone)]
@@ -67,14 +67,8 @@ impl Life<'_> {
         if let Some(forward) = forward {
             forward.edit_request(headers);
         }
-        let host = forward.and_then(Forward::host).cloned();
-        let host = host.map_or_else(|| HeaderValue::from_str(&asked.authority), Ok);
-        let host = host.map_err(|_| Reply::malformed("the request's host is not one"))?;
+        let (host, path) = asked.forwarded_by(forward)?;
         headers.insert(header::HOST, host);
-        let path = match forward.and_then(|forward| forward.path_and_query.clone()) {
-            Some(path) => path,
-            None => asked.path_and_query()?,
-        };
         Ok(Head {
             method: head.method,
             path,

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What a request asks for, read in one way only.
 
+use http::HeaderValue;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 
@@ -8,6 +9,7 @@ use super::reply::Reply;
 use crate::authz;
 use crate::hygiene;
 use crate::path::{self, Normalization};
+use crate::route::Forward;
 use crate::token::Accepted;
 
 /// What a request asks for, read in one way only.
@@ -44,6 +46,18 @@ impl Read {
             }),
             doubt: None,
         }
+    }
+
+    /// The host and the path with its query, after a route's rewrites.
+    pub(super) fn forwarded_by(
+        &self,
+        forward: Option<&Forward<'_>>,
+    ) -> Result<(HeaderValue, PathAndQuery), Reply> {
+        let host = forward.and_then(Forward::host).cloned();
+        let host = host.map_or_else(|| HeaderValue::from_str(&self.authority), Ok);
+        let host = host.map_err(|_| Reply::malformed("the request's host is not one"))?;
+        let path = forward.and_then(|forward| forward.path_and_query.clone());
+        Ok((host, path.map_or_else(|| self.path_and_query(), Ok)?))
     }
 
     pub(super) fn path_and_query(&self) -> Result<PathAndQuery, Reply> {

@@ -270,6 +270,9 @@ impl From<BadPath> for Reply {
 
 impl From<Failure> for Reply {
     fn from(failure: Failure) -> Self {
+        if let Failure::Denied(why) = &failure {
+            return Self::denied(why.to_string());
+        }
         let mut reply = Self::of(failure.status(), failure.flag(), failure.to_string());
         if reply.flag == Flag::Overflow {
             // In Envoy's words, for clients that hold back when they read it.

@@ -13,6 +13,7 @@ use super::{Life, now};
 use crate::destination::Destination;
 use crate::endpoints::Observed;
 use crate::failure::Flag;
+use crate::foreign::Caller;
 use crate::resilience::affinity::Facts;
 use crate::resilience::hash::Key;
 use crate::resilience::traffic::{Balancing, TrafficPolicy};
@@ -143,7 +144,11 @@ impl Life<'_> {
     }
 
     /// Where a route sends the request.
-    pub(super) fn routed(&self, to: &route::Destination) -> Result<Target, Reply> {
+    pub(super) fn routed(
+        &self,
+        to: &route::Destination,
+        caller: Option<Caller>,
+    ) -> Result<Target, Reply> {
         let known = self.conversation.waypoint.state.read();
         let service = known.mesh.service(&to.namespace, &to.hostname);
         let service = service.cloned().ok_or_else(|| {
@@ -154,6 +159,7 @@ impl Life<'_> {
             service,
             port: to.port,
             policy: Arc::clone(&to.policy),
+            caller,
         };
         Ok(Target {
             policy: Arc::clone(&to.policy),

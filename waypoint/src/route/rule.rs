@@ -351,6 +351,11 @@ impl Rule {
         self.actions.as_ref().ok()?.fault.delay(rng)
     }
 
+    /// Whether it refuses every request because it cannot be honoured.
+    pub fn is_invalid(&self) -> bool {
+        self.actions.is_err()
+    }
+
     /// What of it can't be honoured.
     pub fn problems(&self) -> impl Iterator<Item = (&RuleName, &str)> {
         let own = self.actions.as_ref().err().map(|why| &**why);

@@ -23,12 +23,18 @@ pub struct TlsTable {
     exact: HashMap<Box<str>, usize>,
     /// By what follows a `*`, with its dot.
     wildcard: HashMap<Box<str>, usize>,
-    routes: Vec<Backends>,
+    routes: Vec<Route>,
+}
+
+#[derive(Debug)]
+struct Route {
+    namespace: Box<str>,
+    backends: Backends,
 }
 
 /// A TCPRoute.
 #[derive(Debug)]
-pub struct TcpTable(Backends);
+pub struct TcpTable(Route);
 
 impl TlsTable {
     pub(super) fn compile(routes: &[proto::waypoint::TlsRoute]) -> Self {
@@ -53,7 +59,9 @@ impl TlsTable {
                     vacant.insert(at);
                 }
             }
-            table.routes.push(compile(&route.backends));
+            table
+                .routes
+                .push(compile(&route.namespace, &route.backends));
         }
         table
     }
@@ -61,10 +69,20 @@ impl TlsTable {
     /// Where a connection goes whose client asks for this server name. The whole name comes first, then the longest
     /// wildcard; `*.` stands for one label or more.
     pub fn answer(&self, server_name: Option<&str>, rng: &mut impl Rng) -> TcpAnswer<'_> {
-        let name = server_name.map(|name| name.trim_end_matches('.').to_ascii_lowercase());
-        let at = name.as_deref().and_then(|name| self.find(name));
-        let backends = at.and_then(|at| self.routes.get(at));
-        draw(backends.ok_or(Reason::NoRoute)?, rng)
+        draw(
+            &self.route(server_name).ok_or(Reason::NoRoute)?.backends,
+            rng,
+        )
+    }
+
+    /// The namespace of the route for this server name.
+    pub fn namespace(&self, server_name: Option<&str>) -> Option<&str> {
+        Some(&self.route(server_name)?.namespace)
+    }
+
+    fn route(&self, server_name: Option<&str>) -> Option<&Route> {
+        let name = server_name?.trim_end_matches('.').to_ascii_lowercase();
+        self.routes.get(self.find(&name)?)
     }
 
     fn find(&self, name: &str) -> Option<usize> {
@@ -81,16 +99,25 @@ impl TlsTable {
 
 impl TcpTable {
     pub(super) fn compile(route: &proto::waypoint::TcpRoute) -> Self {
-        Self(compile(&route.backends))
+        Self(compile(&route.namespace, &route.backends))
     }
 
     /// Where a connection goes.
     pub fn answer(&self, rng: &mut impl Rng) -> TcpAnswer<'_> {
-        draw(&self.0, rng)
+        draw(&self.0.backends, rng)
+    }
+
+    /// The namespace of the route.
+    pub fn namespace(&self) -> &str {
+        &self.0.namespace
+    }
+
+    pub(super) fn is_invalid(&self) -> bool {
+        self.0.backends.iter().all(Result::is_err)
     }
 }
 
-fn compile(backends: &[proto::waypoint::TcpBackend]) -> Backends {
+fn compile(namespace: &str, backends: &[proto::waypoint::TcpBackend]) -> Route {
     let target = |backend: &proto::waypoint::TcpBackend| match &backend.target {
         Some(Target::Destination(destination)) => {
             Destination::compile(destination).map_err(|error| error.to_string().into())
@@ -98,11 +125,13 @@ fn compile(backends: &[proto::waypoint::TcpBackend]) -> Backends {
         Some(Target::Invalid(why)) if !why.is_empty() => Err(why.as_str().into()),
         Some(Target::Invalid(_)) | None => Err("it names no target".into()),
     };
-    Split::new(
-        backends
-            .iter()
-            .map(|backend| (backend.weight, target(backend))),
-    )
+    let backends = backends
+        .iter()
+        .map(|backend| (backend.weight, target(backend)));
+    Route {
+        namespace: namespace.into(),
+        backends: Split::new(backends),
+    }
 }
 
 fn draw<'t>(backends: &'t Backends, rng: &mut impl Rng) -> TcpAnswer<'t> {

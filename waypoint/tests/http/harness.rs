@@ -26,6 +26,7 @@ use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use waypoint::config::{Limits, Own};
+use waypoint::dial_guard::DialGuard;
 use waypoint::listener;
 use waypoint::otlp;
 use waypoint::record::Recorder;
@@ -124,6 +125,10 @@ impl World {
             },
             drain_idle_timeout,
             upgrades: vec!["websocket".parse().unwrap(), "tcp-echo/2".parse().unwrap()],
+            dial_guard: DialGuard {
+                exempt: (2..=4).map(|last| [127, 0, 0, last].into()).collect(),
+                ..DialGuard::default()
+            },
             draining,
         }));
         let home = waypoint.workers.assign_home();
@@ -311,12 +316,11 @@ impl World {
                 traffic_policy: policy.map(Box::new),
             }],
             policies,
-            token_rules: Vec::new(),
-            telemetry: None,
+            ..wire::Service::default()
         };
         let service = route::Service::compile(&message).unwrap();
         let key = NamespacedHostname::new("shop", host(name));
-        self.state.update_served(vec![(key, service)], &[]);
+        self.state.update_served(vec![(key, Ok(service))], &[]);
     }
 
     /// Asks the waypoint to end.

@@ -412,7 +412,7 @@ async fn short_of_breath(asked: &Arc<AtomicUsize>) -> SocketAddr {
         }
         true
     }
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let asked = Arc::clone(asked);
     tokio::spawn(async move {
