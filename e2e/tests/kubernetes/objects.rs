@@ -43,6 +43,15 @@ async fn an_object_that_cannot_be_read_is_reported_and_holds_up_no_other() -> Re
         .eventually("/debug/problems", about("future", true))
         .await?;
 
+    // Without an earlier form it denies everything in its namespace.
+    let denies_namespace = |dump: &serde_json::Value| {
+        let dump = dump.to_string();
+        dump.contains("DENY") && dump.contains("NAMESPACE")
+    };
+    ground
+        .eventually("/debug/config_dump?name=shop/future", denies_namespace)
+        .await?;
+
     // What it said while it could be read stays in force.
     let deny_all = policy("deny", &deny(&["80"]));
     ground
