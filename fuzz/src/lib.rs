@@ -63,6 +63,9 @@ targets![
 ];
 
 #[cfg(test)]
+mod mutations;
+
+#[cfg(test)]
 mod tests {
     use std::path::{Path, PathBuf};
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use ops::{health::Readiness, metrics::Metrics, shutdown::DrainSignal};
+use ops::{health::Readiness, metrics::Metrics, shutdown::DrainSignal, task};
 use parking_lot::RwLock;
 use proto::{
     ads::aggregated_discovery_service_server::AggregatedDiscoveryServiceServer,
@@ -92,6 +92,7 @@ pub async fn start(
         )),
         catalogue: Arc::new(Catalogue::default()),
         source_problems: Arc::default(),
+        connections: Arc::default(),
     };
     let source = cluster.source(&config.mesh.root_namespace, &config.authority.state)?;
     let (leadership, campaign) = cluster.leadership(
@@ -119,9 +120,10 @@ pub async fn start(
         Arc::clone(&state.catalogue),
         Arc::clone(&state.index),
         Arc::clone(&tokens),
+        Arc::clone(&state.connections),
         drain.clone(),
     );
-    let connections = discovery.connections();
+    let connections = Arc::clone(&state.connections);
     let asked = Asked {
         authority,
         authorizer: Arc::new(NodeAuthorizer::new(
@@ -149,17 +151,17 @@ pub async fn start(
         asked.authority.expect_others();
         let (root, replica) = (root.clone(), config.replica.clone());
         let (asked, drain) = (asked.clone(), drain.clone());
-        tokio::spawn(Box::pin(async move {
+        task::spawn("replica state", async move {
             replicas::tell_each_other(client, &root, &replica, asked, config.poll_interval, drain)
                 .await;
-        }))
+        })
     });
     upkeep.start();
     if let Some((source, client)) = cluster.follow(root_configmaps::followed())? {
         let authority = Arc::clone(&asked.authority);
         let leadership = leadership.clone();
         let kept = root_configmaps::keep(source, client, authority, leadership, drain.clone());
-        tokio::spawn(Box::pin(kept));
+        task::spawn("root ConfigMaps", kept);
     }
     if let Some((source, client)) = cluster.follow(waypoints::followed(root))? {
         let settings = waypoints::Settings {
@@ -172,7 +174,7 @@ pub async fn start(
             root_namespace: root.clone(),
         };
         let kept = waypoints::keep(source, client, settings, leadership, drain.clone());
-        tokio::spawn(Box::pin(kept));
+        task::spawn("waypoint deployments", kept);
     }
     let incoming = serving::incoming(
         listener,
@@ -278,7 +280,7 @@ fn open_tokens(tokens: &TokenConfig, cluster: &Cluster) -> anyhow::Result<Tokens
 }
 
 fn spawn_expiry(metrics: Metrics) {
-    tokio::spawn(async move {
+    task::spawn("metric expiry", async move {
         loop {
             tokio::time::sleep(UPKEEP).await;
             metrics.expire(Instant::now());

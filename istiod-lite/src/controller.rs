@@ -14,7 +14,7 @@ use std::{
 use cluster::{
     Batch, Client, Event, ObjectKey, Source, StatusWriter, k8s_openapi::jiff::Timestamp,
 };
-use ops::{health::ReadyHandle, shutdown::DrainSignal};
+use ops::{health::ReadyHandle, shutdown::DrainSignal, task};
 use parking_lot::{Mutex, RwLock};
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -30,6 +30,7 @@ use crate::{
     leader::Leadership,
     status::{self, Task},
     translate::authentication::KeySource,
+    xds_server::connections::Connections,
 };
 
 /// Events that follow each other this closely are taken in together …
@@ -52,6 +53,8 @@ pub struct State {
     pub catalogue: Arc<Catalogue>,
     /// What is wrong with the source's input now.
     pub source_problems: Arc<RwLock<Vec<cluster::Problem>>>,
+    /// The open xDS streams.
+    pub connections: Arc<Connections>,
 }
 
 /// Feeds the index, for as long as the process lives.
@@ -98,12 +101,12 @@ impl Controller {
         // Each is taken in within a moment; a fetch can wait.
         let (told, fetched) = mpsc::channel(16);
         let keeping = key_sets::keep(wants, told, fetcher, drain.clone());
-        tokio::spawn(Box::pin(keeping));
+        task::spawn("JWKS fetcher", keeping);
         let (named, names) = watch::channel(BTreeSet::new());
         let (bundle_told, bundles) = mpsc::channel(16);
         if let Some(client) = client {
             let keeping = bundles::keep(names, bundle_told, client, poll_interval, drain.clone());
-            tokio::spawn(Box::pin(keeping));
+            task::spawn("CA bundles", keeping);
         }
         let controller = Self {
             source,
@@ -116,14 +119,10 @@ impl Controller {
             bundles,
         };
         let first = Arc::new(Notify::new());
-        tokio::spawn(Box::pin(controller.run(
-            ready,
-            Arc::clone(&first),
-            drain.clone(),
-        )));
-        tokio::spawn(Box::pin(write_conditions(
-            state, due, conditions, first, drain,
-        )));
+        let running = controller.run(ready, Arc::clone(&first), drain.clone());
+        task::spawn("controller", running);
+        let writing = write_conditions(state, due, conditions, first, drain);
+        task::spawn("status writer", writing);
     }
 
     async fn run(mut self, ready: ReadyHandle, first: Arc<Notify>, drain: DrainSignal) {
@@ -167,6 +166,12 @@ impl Controller {
                 }
                 Some((name, bundle)) = self.bundles.recv() => {
                     let changes = self.state.index.write().set_bundle(&name, bundle);
+                    let problems = self.state.source_problems.read().clone();
+                    self.publish(changes, problems);
+                    continue;
+                }
+                rejections = self.state.connections.changed_rejections() => {
+                    let changes = self.state.index.write().set_rejections(&rejections);
                     let problems = self.state.source_problems.read().clone();
                     self.publish(changes, problems);
                     continue;

@@ -17,6 +17,7 @@ mod derive;
 mod fold;
 mod hosts;
 mod networks;
+mod rejections;
 mod selection;
 mod sharing;
 mod told;
@@ -37,7 +38,11 @@ use crate::{
     catalogue::{Change, Place, ResourceType, Version},
     facts::{NamespacedName, Problem, pod::Life},
     status::{Condition, routes::ParentStatus},
-    translate::{Mesh, authentication::KeySource, route::RouteId},
+    translate::{
+        Mesh,
+        authentication::KeySource,
+        route::{ParentKey, RouteId},
+    },
     wellknown,
     xds_server::node::Instances,
 };
@@ -131,6 +136,11 @@ pub struct Index {
     world: World,
     sharing: Sharing,
     dirty: BTreeSet<Subject>,
+    /// Services whose routes, and hosts whose entries, are all dirty. They are expanded once for each batch of events.
+    dirty_parents: BTreeSet<ParentKey>,
+    dirty_hosts: BTreeSet<Arc<str>>,
+    /// Why a proxy rejected what a subject came to.
+    rejections: BTreeMap<Subject, String>,
     resources: HashMap<Subject, Vec<(Place, Version)>>,
     /// Which subjects looked at a Gateway, and the other way round.
     users: HashMap<NamespacedName, BTreeSet<Subject>>,
@@ -160,6 +170,9 @@ impl Index {
             world: World::default(),
             sharing: Sharing::default(),
             dirty: BTreeSet::new(),
+            dirty_parents: BTreeSet::new(),
+            dirty_hosts: BTreeSet::new(),
+            rejections: BTreeMap::new(),
             resources: HashMap::new(),
             users: HashMap::new(),
             looked_at: HashMap::new(),
@@ -212,9 +225,14 @@ impl Index {
     fn derive_all(&mut self, mut changes: Changes) -> Changes {
         changes.conditions.extend(self.allocate());
         self.dirty.extend(self.world.addresses.take_affected());
+        self.expand_dirty_hosts();
+        self.expand_dirty_parents();
+        self.mark_foreign_parents();
         let mut told = Told::default();
+        let mut siblings = derive::Siblings::default();
         while let Some(subject) = self.dirty.pop_first() {
-            let derived = self.derive(&subject);
+            let mut derived = self.derive(&subject, &mut siblings);
+            self.report_rejection(&subject, &mut derived);
             self.remember_gateways(&subject, derived.gateways);
             self.demand(&subject, derived.only_through);
             if let Some(object) = subject.object() {

@@ -49,10 +49,12 @@ const WAYPOINT_BOUND: &str = "istio.io/WaypointBound";
 const WAYPOINT_MISSING: &str = "istio.io/WaypointMissing";
 const VISIBILITY_APPLIED: &str = "istio.io/VisibilityApplied";
 const ADDRESS_CONFLICT: &str = "culvert.io/AddressConflict";
+const PROXY_REJECTED: &str = "culvert.io/ProxyRejected";
 const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 
 /// All the questions that we answer. What others say of an object is not ours to judge.
-const OURS: [&str; 6] = [
+const OURS: [&str; 7] = [
+    PROXY_REJECTED,
     ADDRESS_CONFLICT,
     policies::WAYPOINT_ACCEPTED,
     WAYPOINT_BOUND,
@@ -263,6 +265,16 @@ pub fn address_conflict(conflicts: &[String]) -> Option<Condition> {
         reason: "AddressInUse",
         message,
     })
+}
+
+/// Says that a proxy rejected the configuration that was made from an object.
+pub fn proxy_rejected(message: String) -> Condition {
+    Condition {
+        kind: PROXY_REJECTED,
+        verdict: Verdict::True,
+        reason: "Rejected",
+        message,
+    }
 }
 
 /// How far ztunnel enforces a policy.

@@ -8,6 +8,7 @@
 
 pub mod connections;
 pub mod node;
+pub mod rejections;
 pub mod session;
 
 use std::{
@@ -32,8 +33,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use self::{
-    connections::{Connection, Connections},
+    connections::{Connection, Connections, MAX_STREAMS_PER_POD, Slot},
     node::{Node, NotOfGateway},
+    rejections::Rejections,
     session::{Heard, Push, Session},
 };
 use crate::{
@@ -75,6 +77,7 @@ impl Discovery {
         catalogue: Arc<Catalogue>,
         index: Arc<RwLock<Index>>,
         tokens: Arc<Tokens>,
+        connections: Arc<Connections>,
         drain: DrainSignal,
     ) -> Self {
         let budget = Semaphore::new(usize::try_from(BUDGET_KIB).unwrap_or(usize::MAX));
@@ -82,15 +85,10 @@ impl Discovery {
             catalogue,
             index,
             tokens,
-            connections: Arc::default(),
+            connections,
             budget: Arc::new(budget),
             drain,
         }
-    }
-
-    /// The streams that are open now.
-    pub fn connections(&self) -> Arc<Connections> {
-        Arc::clone(&self.connections)
     }
 }
 
@@ -109,6 +107,13 @@ impl AggregatedDiscoveryService for Discovery {
         let caller = self
             .caller(bearer::token(request.metadata()).map(str::to_owned))
             .await?;
+        let slot = self.connections.reserve(&caller).ok_or_else(|| {
+            metrics::counter!("culvert_xds_refused_total", "reason" => "stream_limit").increment(1);
+            tracing::warn!(%caller, limit = MAX_STREAMS_PER_POD, "too many discovery streams of one pod");
+            Status::resource_exhausted(format!(
+                "a pod may have {MAX_STREAMS_PER_POD} discovery streams open"
+            ))
+        })?;
         let peer = request.extensions().get().copied();
         let (responses, queue) = mpsc::channel(QUEUE);
         let stream = ClientStream {
@@ -118,6 +123,8 @@ impl AggregatedDiscoveryService for Discovery {
             session: Session::default(),
             responses,
             held: None,
+            rejections: Rejections::new(),
+            _slot: slot,
         };
         tokio::spawn(Box::pin(stream.run(request.into_inner())));
         Ok(Response::new(Box::pin(ReceiverStream::new(queue))))
@@ -167,6 +174,8 @@ struct ClientStream {
     session: Session,
     responses: mpsc::Sender<Result<DeltaDiscoveryResponse, Status>>,
     held: Option<Held>,
+    rejections: Rejections,
+    _slot: Slot,
 }
 
 /// Why a stream is over.
@@ -261,6 +270,7 @@ impl ClientStream {
         loop {
             self.push().await?;
             connection.update(&self.session);
+            connection.set_rejections(&self.rejections);
             let held_until = self
                 .held
                 .as_ref()
@@ -292,6 +302,7 @@ impl ClientStream {
             Heard::Stale(of) => count("pilot_xds_expired_nonce", of),
             Heard::Rejected(of, reason) => {
                 count("pilot_total_xds_rejects", of);
+                self.note_rejection(of, &reason);
                 tracing::warn!(
                     connection = connection.id(),
                     node = connection.node(),
@@ -313,6 +324,25 @@ impl ClientStream {
             self.held = None;
         }
         Ok(())
+    }
+
+    /// Any pod may open a stream, so only two kinds of client can mark an object as rejected: a waypoint, for the resources
+    /// that are its own, and a proxy in the root namespace.
+    fn note_rejection(&mut self, of: ResourceType, message: &str) {
+        let is_system = self.service.index.read().root_namespace() == self.caller.namespace;
+        let tables = self.service.catalogue.read();
+        let table = match (of, self.session.waypoint()) {
+            (ResourceType::Waypoint | ResourceType::WaypointService, Some(waypoint)) => {
+                let mut own = tables.waypoints(of);
+                own.find_map(|(name, table)| (name == waypoint).then_some(table))
+            }
+            (ResourceType::Address | ResourceType::Authorization, _) if is_system => {
+                Some(tables.of(of))
+            }
+            _ => None,
+        };
+        let is_served = |name: &str| table.is_some_and(|table| table.get(name).is_some());
+        rejections::add(&mut self.rejections, of, message, is_served);
     }
 
     async fn push(&mut self) -> Result<(), End> {
@@ -344,6 +374,7 @@ impl ClientStream {
         for response in responses {
             if let Some(of) = ResourceType::from_url(&response.type_url) {
                 count("pilot_xds_pushes", of);
+                rejections::forget(&mut self.rejections, of, &response);
             }
             self.send(response).await?;
         }

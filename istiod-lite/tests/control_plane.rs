@@ -597,3 +597,63 @@ async fn a_routes_author_is_told_and_what_others_say_stays() {
         "False"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejection_is_a_condition_of_its_object_until_a_newer_version_is_sent() {
+    const CART: &str = "shop/cart.shop.svc.cluster.local";
+    let mut files = gate().to_vec();
+    files.push(("web.json", web()));
+    let lab = Lab::start(&files).await;
+    let file = lab
+        .manifests()
+        .join(".status/Service/shop/cart/istiod-lite.json");
+    let status = || fs::read_to_string(&file).unwrap_or_default();
+
+    // An ordinary pod cannot mark an object.
+    let web = Bearer {
+        namespace: "shop",
+        account: "web",
+        pod: "web",
+        uid: "web-1",
+    };
+    let mut forger = Stream::open(lab.channel(Some(web)).await)
+        .await
+        .expect("a stream");
+    let request = DeltaDiscoveryRequest {
+        node: Some(node("shop")),
+        type_url: proto::ADDRESS_TYPE_URL.into(),
+        ..Default::default()
+    };
+    forger.send(request).await;
+    let response = forger.next().await;
+    let forged = "shop/cart.shop.svc.cluster.local: forged";
+    forger.answer(&response, Some(forged)).await;
+    page_with(&lab, "/debug/connections", forged).await;
+
+    let mut stream = as_waypoint(&lab, GATE, "shop", "gate").await;
+    let response = stream.next().await;
+    let error = format!("{CART}: port 80: is invalid");
+    stream.answer(&response, Some(&error)).await;
+    let said = eventually(async || Some(status()).filter(|s| s.contains("ProxyRejected"))).await;
+    assert!(said.contains("port 80: is invalid"), "{said}");
+    page_with(&lab, "/debug/problems", "port 80: is invalid").await;
+
+    lab.remove("route.json");
+    stream.accept().await;
+    eventually(async || (!status().contains("ProxyRejected")).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_has_a_limit_on_streams_that_other_pods_do_not_share() {
+    let lab = Lab::start(&gate()).await;
+    let open = async |bearer| Stream::open(lab.channel(Some(bearer)).await).await;
+    let mut streams = Vec::new();
+    for _ in 0..istiod_lite::xds_server::connections::MAX_STREAMS_PER_POD {
+        streams.push(open(GATE).await.expect("within the limit"));
+    }
+    let refused = open(GATE).await.err().expect("over the limit");
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+    open(ZTUNNEL).await.expect("another pod");
+    streams.pop();
+    eventually(async || open(GATE).await.ok()).await;
+}

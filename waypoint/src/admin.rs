@@ -175,7 +175,8 @@ fn config_dump(shown: &Shown) -> AdminResponse {
     let own = settings.iter().flat_map(|held| &held.tokens);
     let tokens = served.iter().flat_map(|(_, service)| service.tokens());
     let keys = own.chain(tokens).flat_map(TokenRule::problems);
-    let problems = problems.chain(keys).collect();
+    let rejected: Vec<_> = waypoint.state.read().rejected.values().cloned().collect();
+    let problems = problems.chain(keys).chain(rejected).collect();
     let served = served.into_iter();
     let served = served
         .map(|(name, served)| (name, ports(&served)))

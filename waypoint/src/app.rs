@@ -16,14 +16,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow};
 use identity::{
     AuthenticatedChannel, Certificates, ControlPlane, ControlPlaneConfig, ControlPlaneError,
-    IstioCa, TokenSource,
+    IstioCa, Revocation, RootSource, TokenSource,
 };
 use ops::admin::Routes;
 use ops::health::{Readiness, ReadyHandle};
 use ops::logging::Logs;
 use ops::metrics::Metrics;
 use ops::shutdown::DrainSignal;
+use ops::task;
 use ops::workers::Workers;
+use proxy_core::{crl::Crl, roots};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -56,7 +58,16 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     // Operators can look on until the very end.
     let (admin_end, admin_drain) = ops::shutdown::channel();
 
-    let certificates = certificates(&config)?;
+    let crl = config.crl.clone();
+    let crl = crl.map(|path| Crl::open(path, &metrics, &readiness));
+    let certificates = certificates(&config, crl.as_ref().map(Crl::revocation))?;
+    if let Some(crl) = crl {
+        task::spawn("revocation list", crl.follow(certificates.clone()));
+    }
+    if let RootSource::File(path) = &config.ca.root {
+        let following = roots::follow(path.clone(), certificates.clone());
+        task::spawn("root certificates", following);
+    }
     certificates.prefetch(config.own.identity.clone());
     let state = Arc::new(State::new());
     let workers = Workers::start(config.workers)?;
@@ -71,6 +82,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         limits: config.limits,
         drain_idle_timeout: config.drain_idle_timeout,
         upgrades: config.upgrades.clone(),
+        dial_guard: config.dial_guard.clone(),
         draining: draining.clone(),
     }));
 
@@ -89,9 +101,11 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let synced = follow_control_plane(&config, &state)?;
     let worker = waypoint.workers.assign_home();
     let exporting = otlp::run(&waypoint, worker);
-    waypoint.workers.spawn(worker, exporting);
-    tokio::spawn(expire(Arc::clone(&waypoint), metrics));
-    tokio::spawn(follow_policy(Arc::clone(&waypoint)));
+    waypoint
+        .workers
+        .spawn(worker, task::supervised("OTLP export", exporting));
+    task::spawn("metric expiry", expire(Arc::clone(&waypoint), metrics));
+    task::spawn("policy enforcement", follow_policy(Arc::clone(&waypoint)));
     let mut serving = tokio::spawn(serve(
         Arc::clone(&waypoint),
         synced,
@@ -172,7 +186,7 @@ async fn follow_policy(waypoint: Arc<Waypoint>) {
 
 fn operate(routes: Routes, listener: TcpListener, name: &'static str, end: &DrainSignal) {
     let serving = routes.serve(listener, name, end.clone());
-    tokio::spawn(async move {
+    task::spawn("admin server", async move {
         if let Err(error) = serving.await {
             warn!(server = name, %error, "operators are served no longer");
         }
@@ -207,10 +221,11 @@ async fn expire(waypoint: Arc<Waypoint>, metrics: Metrics) {
     }
 }
 
-fn certificates(config: &Config) -> anyhow::Result<Certificates> {
+fn certificates(config: &Config, revocation: Option<Revocation>) -> anyhow::Result<Certificates> {
     let authority = control_plane(config, &config.ca).context("CA_ADDRESS")?;
     let settings = identity::Config {
         ttl: config.secret_ttl,
+        revocation,
         ..identity::Config::default()
     };
     Ok(Certificates::new(
@@ -250,6 +265,6 @@ fn follow_control_plane(
     let observer = xds::Counted::new();
     let client = xds::Client::new(connect, node(&config.own), handlers, observer);
     let synced = client.synced();
-    tokio::spawn(client.run());
+    task::spawn("xDS client", client.run());
     Ok(synced)
 }

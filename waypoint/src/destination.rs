@@ -14,6 +14,7 @@ use hbone::wire::Authority;
 use mesh::{Found, GatewayAddress, NamespacedHostname, Service, Store, Workload};
 
 use crate::config::Own;
+use crate::foreign::Caller;
 use crate::resilience::traffic::TrafficPolicy;
 use crate::route::{self, Port};
 use crate::state::Known;
@@ -32,6 +33,8 @@ pub enum Destination {
         service: Arc<Service>,
         port: u16,
         policy: Arc<TrafficPolicy>,
+        /// The client of a foreign route, whom the endpoint's L4 policies must allow.
+        caller: Option<Caller>,
     },
     /// One workload, by its address.
     Workload {
@@ -56,6 +59,8 @@ pub enum Unserved {
     Unsettled,
     #[error("the control plane has not said how service {0} is served")]
     NotTold(NamespacedHostname),
+    #[error("its configuration was rejected: {0}")]
+    Rejected(String),
     #[error("service {service} has no port {port}")]
     NoPort {
         service: NamespacedHostname,
@@ -106,8 +111,7 @@ impl Destination {
                     return Err(not_ours(format!("service {}", service.key())));
                 }
                 let key = service.key();
-                let served = known.served.get(&key).cloned();
-                let served = served.ok_or_else(|| Unserved::NotTold(key.clone()))?;
+                let served = known.service(&key)?;
                 let port = authority.port();
                 if served.port(port).is_none() {
                     return Err(Unserved::NoPort { service: key, port });

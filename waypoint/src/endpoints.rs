@@ -6,6 +6,7 @@
 //! with its address and the way to it. What to make of failures is `mesh::standing`'s and `resilience`'s to say.
 
 mod carried;
+pub mod declared;
 mod observed;
 mod queue;
 mod snapshot;

@@ -13,6 +13,7 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use crate::destination::Unserved;
 use crate::route;
 use crate::settings::Settings;
 
@@ -22,8 +23,24 @@ pub struct Known {
     pub mesh: Store,
     /// What the control plane says of each service that is served here.
     pub served: HashMap<NamespacedHostname, Arc<route::Service>>,
+    /// Why the configuration of a service was rejected. Its traffic is refused until a valid one arrives.
+    pub rejected: HashMap<NamespacedHostname, String>,
     /// What holds for all of them; nothing is served before it is known.
     pub settings: Option<Arc<Settings>>,
+}
+
+impl Known {
+    /// The configuration of a service.
+    ///
+    /// # Errors
+    /// It has not arrived, or was rejected.
+    pub fn service(&self, key: &NamespacedHostname) -> Result<Arc<route::Service>, Unserved> {
+        let missing = || match self.rejected.get(key) {
+            Some(reason) => Unserved::Rejected(reason.clone()),
+            None => Unserved::NotTold(key.clone()),
+        };
+        self.served.get(key).cloned().ok_or_else(missing)
+    }
 }
 
 pub struct State {
@@ -36,8 +53,7 @@ impl State {
         Self {
             known: RwLock::new(Known {
                 mesh: Store::new(None),
-                served: HashMap::new(),
-                settings: None,
+                ..Known::default()
             }),
             changed: watch::Sender::new(0),
         }
@@ -66,15 +82,25 @@ impl State {
     /// The same for the services that are served here.
     pub fn update_served(
         &self,
-        updated: Vec<(NamespacedHostname, route::Service)>,
+        updated: Vec<(NamespacedHostname, Result<route::Service, String>)>,
         removed: &[NamespacedHostname],
     ) {
         let mut known = self.known.write();
         for (name, served) in updated {
-            known.served.insert(name, Arc::new(served));
+            match served {
+                Ok(served) => {
+                    known.rejected.remove(&name);
+                    known.served.insert(name, Arc::new(served));
+                }
+                Err(reason) => {
+                    known.served.remove(&name);
+                    known.rejected.insert(name, reason);
+                }
+            }
         }
         for name in removed {
             known.served.remove(name);
+            known.rejected.remove(name);
         }
         drop(known);
         self.changed.send_modify(|count| *count += 1);

@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Brings the control plane's pushes into what is known here.
 //!
-//! In: delta responses, one type each. Out: an updated state, and rejections that name resource and field; what is
-//! refused leaves what was known of it as it was.
+//! In: delta responses, one type each. Out: an updated state, and rejections that name resource and field. A rejected
+//! service or waypoint resource refuses its traffic, because the version before it may lack a policy. A rejected address or
+//! L4 policy leaves the previous version in place.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -55,6 +56,10 @@ impl Handler for Whole {
         WAYPOINT_TYPE_URL
     }
 
+    fn fails_closed(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let mut rejections = Vec::new();
         if resources.is_empty() && !removed.is_empty() {
@@ -63,10 +68,11 @@ impl Handler for Whole {
         for resource in resources {
             match settings(&resource) {
                 Ok(settings) => self.0.update_settings(Some(settings)),
-                Err(reason) => rejections.push(Rejection {
-                    name: resource.name.to_string(),
-                    reason,
-                }),
+                Err(reason) => {
+                    self.0.update_settings(None);
+                    let name = resource.name.to_string();
+                    rejections.push(Rejection { name, reason });
+                }
             }
         }
         told(rejections)
@@ -131,22 +137,31 @@ impl Handler for Services {
         WAYPOINT_SERVICE_TYPE_URL
     }
 
+    fn fails_closed(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let (mut updated, mut rejections) = (Vec::new(), Vec::new());
         for resource in resources {
-            match compile(&resource) {
-                Ok(service) => {
-                    let name = NamespacedHostname {
-                        namespace: service.namespace.clone(),
-                        hostname: service.hostname.clone(),
-                    };
-                    self.named.insert(resource.name, name.clone());
-                    updated.push((name, service));
-                }
-                Err(reason) => rejections.push(Rejection {
-                    name: resource.name.to_string(),
-                    reason,
+            let compiled = compile(&resource);
+            if let Err(reason) = &compiled {
+                let (name, reason) = (resource.name.to_string(), reason.clone());
+                rejections.push(Rejection { name, reason });
+            }
+            let key = match &compiled {
+                Ok(service) => Some(NamespacedHostname::new(
+                    service.namespace.clone(),
+                    service.hostname.clone(),
+                )),
+                Err(_) => self.named.get(&resource.name).cloned().or_else(|| {
+                    let (namespace, hostname) = resource.name.split_once('/')?;
+                    Some(NamespacedHostname::new(namespace, hostname))
                 }),
+            };
+            if let Some(key) = key {
+                self.named.insert(resource.name, key.clone());
+                updated.push((key, compiled));
             }
         }
         let removed = removed.iter();

@@ -22,6 +22,7 @@ pub mod problem;
 pub mod source;
 
 mod decode;
+mod embedded;
 mod manifests;
 mod packed;
 mod parse;
@@ -41,6 +42,7 @@ mod format_v1;
 
 pub use api::{Api, Client, Connection, ConnectionError, Follow, RequestError};
 pub use directory::Directory;
+pub use embedded::check_yaml;
 pub use k8s_openapi;
 pub use object::{Kind, Object, ObjectKey};
 pub use overlay::Partial;

@@ -6,3 +6,4 @@
 
 mod ground;
 mod revocation;
+mod waypoint;

@@ -16,7 +16,7 @@ use crate::ground::{Newcomer, Turn, turn};
 const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
 
 /// A list of one of the lab's own authorities: `ca` signs workloads, `root` signs it.
-fn list(turn: &Turn, authority: &str, serial: &str) -> String {
+pub(crate) fn list(turn: &Turn, authority: &str, serial: &str) -> String {
     let folder = turn.lab.state().istiod().join("ca");
     let text = |name: String| std::fs::read_to_string(folder.join(name)).unwrap();
     let key = KeyPair::from_pem(&text(format!("{authority}-key.pem"))).unwrap();

@@ -19,26 +19,12 @@ pub(crate) fn run(data: &[u8]) {
         .into_iter()
         .map(|object| (object.key(), object))
         .collect();
-    let mut index = Index::new(Mesh {
-        cluster_id: "Kubernetes".into(),
-        cluster_domain: "cluster.local".into(),
-        trust_domain: Default::default(),
-        root_namespace: "istio-system".into(),
-        auto_allocate: Some(Default::default()),
-        dry_run_at_ztunnels: true,
-    });
+    let mut index = new_index();
     let applied = objects.values().cloned().map(Event::Applied);
     let made = index.apply(applied).resources;
     accept(&made);
     // One after the other comes to the same.
-    let mut stepwise = Index::new(Mesh {
-        cluster_id: "Kubernetes".into(),
-        cluster_domain: "cluster.local".into(),
-        trust_domain: Default::default(),
-        root_namespace: "istio-system".into(),
-        auto_allocate: Some(Default::default()),
-        dry_run_at_ztunnels: true,
-    });
+    let mut stepwise = new_index();
     let mut last = BTreeMap::new();
     for object in objects.values().rev() {
         let changes = stepwise.apply([Event::Applied(object.clone())]).resources;
@@ -65,11 +51,22 @@ pub(crate) fn run(data: &[u8]) {
     assert!(left.is_empty(), "{left:?}");
 }
 
+pub(crate) fn new_index() -> Index {
+    Index::new(Mesh {
+        cluster_id: "Kubernetes".into(),
+        cluster_domain: "cluster.local".into(),
+        trust_domain: Default::default(),
+        root_namespace: "istio-system".into(),
+        auto_allocate: Some(Default::default()),
+        dry_run_at_ztunnels: true,
+    })
+}
+
 fn key(change: &Change) -> Place {
     change.place.clone()
 }
 
-fn accept(made: &[Change]) {
+pub(crate) fn accept(made: &[Change]) {
     let of = |of: ResourceType| {
         made.iter()
             .filter(move |change| change.place.of == of)

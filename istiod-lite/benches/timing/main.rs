@@ -9,6 +9,8 @@
 #[path = "../../tests/support/mod.rs"]
 mod support;
 
+mod scaling;
+
 use std::time::{Duration, Instant};
 
 use support::{Lab, pod};

@@ -148,6 +148,11 @@ pub(crate) fn is_host(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(is_label)
 }
 
+/// Whether a waypoint can start TLS with a server of this name: it uses the same parser.
+pub(crate) fn is_server_name(text: &str) -> bool {
+    is_host(text) && rustls::pki_types::ServerName::try_from(text).is_ok()
+}
+
 /// Reads `region/zone/subzone`, of which the latter parts may be missing.
 fn read_locality(text: &str) -> Option<Locality> {
     let mut parts = text.splitn(3, '/').map(str::to_owned);

@@ -113,6 +113,7 @@ pub fn read(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
     let Some(text) = data.and_then(|data| data.get(wellknown::MESH_KEY)) else {
         return Ok(MeshConfig::default());
     };
+    cluster::check_yaml(text).map_err(|why| at("", why))?;
     let written: Option<Written> =
         serde_saphyr::from_str(text).map_err(|error| at("", one_line(&error.to_string())))?;
     let written = written.unwrap_or_default();

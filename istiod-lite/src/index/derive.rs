@@ -9,11 +9,14 @@ mod backend_tls;
 mod bind;
 mod bypass;
 mod entries;
+mod foreign;
 mod routes;
+mod siblings;
 mod telemetry;
 mod traffic;
 mod waypoint;
 
+pub(super) use self::siblings::Siblings;
 use super::{Derived, Index, Subject, networks, world::Inhabitants};
 use crate::{
     catalogue::ResourceType,
@@ -33,7 +36,7 @@ use crate::{
 };
 
 impl Index {
-    pub(super) fn derive(&self, subject: &Subject) -> Derived {
+    pub(super) fn derive(&self, subject: &Subject, siblings: &mut Siblings) -> Derived {
         let derived = match subject {
             Subject::Pod(name) => self.derive_pod(name),
             Subject::Slice(name) => self.derive_slice(name),
@@ -44,7 +47,7 @@ impl Index {
             Subject::Policy(name) => self.derive_policy(name),
             Subject::Waypoint(name) => self.derive_waypoint(name),
             Subject::PeerAuthentication(name) => self.derive_peer_authentication(name),
-            Subject::Route(id) => self.derive_route(id),
+            Subject::Route(id) => self.derive_route(id, siblings),
             Subject::Rule(name) => self.derive_rule(name),
             Subject::Plugin(name) => self.derive_plugin(name),
             Subject::Telemetry(name) => self.derive_telemetry(name),

@@ -7,6 +7,7 @@ use cluster::{Event, Kind, Object, ObjectKey};
 
 mod backend_tls;
 mod entries;
+mod foreign;
 mod policies;
 mod routes;
 mod telemetry;
@@ -361,7 +362,7 @@ impl Index {
             }
             self.dirty.extend(touched);
             let hostname = Arc::from(self.mesh.hostname(&name.namespace, &name.name));
-            self.mark_claimants(std::iter::once(&hostname));
+            self.dirty_hosts.insert(hostname);
             self.mark_routes_for(&ParentKey::Service(name.clone()));
             self.mark_routes_to(name);
         }

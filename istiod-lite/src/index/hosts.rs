@@ -18,7 +18,42 @@ use crate::{
     wellknown,
 };
 
+/// The ServiceEntries that claim one host.
+#[derive(Debug, Default)]
+pub(super) struct Claimants {
+    by_age: BTreeSet<(Option<i64>, NamespacedName)>,
+    by_namespace: BTreeSet<(Arc<str>, Option<i64>, Arc<str>)>,
+}
+
+impl Claimants {
+    pub(super) fn insert(&mut self, name: &NamespacedName, created: Option<i64>) {
+        self.by_age.insert((created, name.clone()));
+        self.by_namespace
+            .insert((name.namespace.clone(), created, name.name.clone()));
+    }
+
+    pub(super) fn remove(&mut self, name: &NamespacedName, created: Option<i64>) {
+        self.by_age.remove(&(created, name.clone()));
+        self.by_namespace
+            .remove(&(name.namespace.clone(), created, name.name.clone()));
+    }
+
+    /// The oldest first.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &NamespacedName> {
+        self.by_age.iter().map(|(_, name)| name)
+    }
+}
+
 impl Index {
+    /// The oldest entry of a namespace that claims a host.
+    pub(super) fn oldest_claimant(&self, host: &str, namespace: &str) -> Option<NamespacedName> {
+        let claimants = &self.world.hosts.get(host)?.by_namespace;
+        let (found, _, name) = claimants
+            .range((namespace.into(), None, "".into())..)
+            .next()?;
+        (**found == *namespace).then(|| NamespacedName::new(found.clone(), name.clone()))
+    }
+
     /// Who sees the ServiceEntries of a namespace.
     pub(super) fn visibility(&self, namespace: &str) -> Visibility {
         let known = self.world.inhabitants(namespace);
@@ -45,23 +80,23 @@ impl Index {
             seen && self
                 .service_of_host(host)
                 .is_none_or(|service| service.namespace != name.namespace)
-                && self
-                    .claimants(host)
-                    .filter(|(other, _)| other.namespace == name.namespace)
-                    .min_by_key(|(other, entry)| (entry.created, *other))
-                    .is_some_and(|(first, _)| *first == name)
+                && self.oldest_claimant(host, &name.namespace).as_ref() == Some(&name)
         })
     }
 
     /// Whether clients of namespaces that don't have the host themselves mean this entry by it.
-    pub(super) fn canonical(&self, name: &NamespacedName, host: &str) -> Canonical {
-        if self.service_of_host(host).is_some() {
+    pub(super) fn canonical(
+        &self,
+        name: &NamespacedName,
+        entry: &ServiceEntry,
+        host: &str,
+    ) -> Canonical {
+        if !self.is_public(name, entry) || self.service_of_host(host).is_some() {
             return Canonical::No;
         }
         let first = self
             .claimants(host)
-            .filter(|(other, entry)| self.is_public(other, entry))
-            .min_by_key(|(other, entry)| (entry.created, *other));
+            .find(|(other, entry)| self.is_public(other, entry));
         match first {
             Some((first, _)) if first == name => Canonical::Yes,
             _ => Canonical::No,
@@ -73,10 +108,8 @@ impl Index {
         let service = self.service_of_host(host);
         let service = service.filter(|service| service.namespace == name.namespace);
         let older = || {
-            self.claimants(host)
-                .filter(|(other, _)| other.namespace == name.namespace)
-                .min_by_key(|(other, entry)| (entry.created, *other))
-                .map(|(other, _)| format!("the older ServiceEntry {other}"))
+            let other = self.oldest_claimant(host, &name.namespace)?;
+            Some(format!("the older ServiceEntry {other}"))
         };
         let holder = service
             .map(|service| format!("Service {service}"))
@@ -88,12 +121,17 @@ impl Index {
         )
     }
 
-    /// The entries that claim a host.
+    /// The entries that claim a host, the oldest first.
     pub(super) fn claimants(
         &self,
         host: &str,
     ) -> impl Iterator<Item = (&NamespacedName, &ServiceEntry)> {
-        let named = self.world.hosts.get(host).into_iter().flatten();
+        let named = self
+            .world
+            .hosts
+            .get(host)
+            .into_iter()
+            .flat_map(Claimants::iter);
         named.filter_map(|name| {
             let here = self.world.inhabitants(&name.namespace)?;
             Some((name, here.entries.get(&name.name)?))
@@ -108,7 +146,7 @@ impl Index {
     }
 
     /// The Kubernetes service that has a host name.
-    fn service_of_host(&self, host: &str) -> Option<NamespacedName> {
+    pub(super) fn service_of_host(&self, host: &str) -> Option<NamespacedName> {
         let named = self.name_of_host(host)?;
         let here = self.world.inhabitants(&named.namespace)?;
         here.services.contains_key(&named.name).then_some(named)
@@ -144,13 +182,16 @@ impl Index {
         }
     }
 
-    /// Marks the entries that claim any of these hosts, the workloads that back them, and the routes that lead there.
-    pub(super) fn mark_claimants<'a>(&mut self, hosts: impl Iterator<Item = &'a Arc<str>>) {
+    /// Marks the entries that claim a dirty host, the workloads that back them, and the routes that lead there.
+    pub(super) fn expand_dirty_hosts(&mut self) {
         let mut touched = BTreeSet::new();
-        for host in hosts {
+        let mut entries = BTreeSet::new();
+        for host in &std::mem::take(&mut self.dirty_hosts) {
             self.mark_routes_to_host(host);
             for (name, entry) in self.claimants(host) {
-                self.mark_entry(name, entry, &mut touched);
+                if entries.insert(name.clone()) {
+                    self.mark_entry(name, entry, &mut touched);
+                }
             }
         }
         self.dirty.extend(touched);

@@ -10,6 +10,7 @@ use cluster::{Kind, Object, ObjectKey, kinds};
 
 use super::{
     addresses::Addresses,
+    hosts::Claimants,
     selection::{ByLabels, BySelector},
 };
 use crate::{
@@ -53,7 +54,7 @@ pub(super) struct World {
     pub(super) standings: BTreeMap<ObjectKey, Standing>,
     pub(super) mesh_config: MeshConfig,
     /// ServiceEntries by each of their hosts.
-    pub(super) hosts: HashMap<Arc<str>, BTreeSet<NamespacedName>>,
+    pub(super) hosts: HashMap<Arc<str>, Claimants>,
     /// Policies by what they are for.
     pub(super) policies_by_target: HashMap<TargetKey, BTreeSet<NamespacedName>>,
     /// RequestAuthentications likewise.

@@ -61,7 +61,7 @@ pub struct Found<'a> {
     pub ports: &'a [ServicePort],
     /// Its waypoint.
     pub binding: &'a Binding,
-    /// All routes that are for it, this one among them.
+    /// The routes that could outrank this one.
     pub routes: &'a [Attached<'a>],
 }
 

@@ -9,7 +9,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
 use super::route::ParentKey;
-use crate::facts::{NamespacedName, Problem, Read, created, endpoint::is_host};
+use crate::facts::{NamespacedName, Problem, Read, created, endpoint::is_server_name};
 
 const ISTIO_GROUP: &str = "networking.istio.io";
 /// Where a ConfigMap has certificates.
@@ -79,7 +79,7 @@ pub fn read(written: &kinds::BackendTLSPolicy) -> Read<BackendTls> {
         notes.push(Problem::new(field, "is not used by waypoints"));
     }
     let server_name = validation.hostname.to_ascii_lowercase();
-    if !is_host(&server_name) || server_name.starts_with('*') {
+    if !is_server_name(&server_name) {
         let words = format!("{server_name:?} is no name of a server");
         closed.push(Problem::new("spec.validation.hostname", words));
     }
@@ -149,7 +149,7 @@ fn names(written: &[kinds::SubjectAltName], closed: &mut Vec<Problem>) -> Vec<St
         let name = match name.type_ {
             None | Some(SubjectAltNameType::Hostname) => {
                 let host = name.hostname.to_ascii_lowercase();
-                let is_one = is_host(&host);
+                let is_one = is_server_name(&host);
                 let words = "hostname is no DNS name; a wildcard is not supported";
                 is_one.then_some(host).ok_or(words)
             }

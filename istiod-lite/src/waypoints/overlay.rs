@@ -16,6 +16,8 @@ const KEYS: [(&str, Kind); 5] = [
     ("horizontalPodAutoscaler", Kind::HorizontalPodAutoscaler),
     ("podDisruptionBudget", Kind::PodDisruptionBudget),
 ];
+/// Of one entry. Merging a list costs the square of its length.
+const MAX_BYTES: usize = 64 << 10;
 /// By what elements of lists are told apart, the first that all of them have.
 const MERGE_KEYS: [&str; 4] = ["name", "containerPort", "port", "mountPath"];
 
@@ -37,6 +39,10 @@ impl Overlay {
                 return Err(format!("data.{name}: is none of {keys}"));
             };
             let text = text.as_str().unwrap_or_default();
+            if text.len() > MAX_BYTES {
+                return Err(format!("data.{name}: is longer than {MAX_BYTES} bytes"));
+            }
+            cluster::check_yaml(text).map_err(|why| format!("data.{name}: {why}"))?;
             let patch: Value =
                 serde_saphyr::from_str(text).map_err(|why| format!("data.{name}: {why}"))?;
             if !patch.is_object() {
@@ -51,6 +57,18 @@ impl Overlay {
                 if patch.pointer(identity).is_some() {
                     let field = identity.trim_start_matches('/').replace('/', ".");
                     return Err(format!("data.{name}: {field} is not for an overlay to say"));
+                }
+            }
+            for path in [
+                "/metadata",
+                "/metadata/labels",
+                "/metadata/annotations",
+                "/spec",
+            ] {
+                let value = patch.pointer(path);
+                if value.is_some_and(|value| !value.is_object() && !value.is_null()) {
+                    let field = path.trim_start_matches('/').replace('/', ".");
+                    return Err(format!("data.{name}: {field} must be a map"));
                 }
             }
             read.insert(*kind, vec![patch]);
@@ -154,9 +172,34 @@ mod tests {
             Overlay::read(&data).map(drop)
         };
         assert_eq!(read("deployment", "spec: {replicas: 2}"), Ok(()));
+        let aliases = format!(
+            "a: &a {}\nb: [{}]",
+            "x".repeat(20_000),
+            "*a,".repeat(10_000)
+        );
         for (key, text, expected) in [
             ("pod", "{}", "data.pod: is none of deployment, "),
             ("service", "[1", "data.service: "),
+            (
+                "service",
+                "metadata: 1",
+                "data.service: metadata must be a map",
+            ),
+            (
+                "deployment",
+                "metadata: {labels: [team]}",
+                "data.deployment: metadata.labels must be a map",
+            ),
+            (
+                "service",
+                &"#".repeat(MAX_BYTES + 1),
+                "data.service: is longer than",
+            ),
+            (
+                "service",
+                &aliases,
+                "data.service: its aliases expand to more than",
+            ),
             ("service", "text", "data.service: is no object"),
             (
                 "deployment",

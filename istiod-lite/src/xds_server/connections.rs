@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The open streams, for the debug page: who is connected, and what was accepted.
+//! The open streams: who is connected, what was accepted and rejected, and how many each pod has.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -11,18 +11,45 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::{
     node::Node,
+    rejections::Rejections,
     session::{Session, TypeReport},
 };
-use crate::serving::Peer;
+use crate::{authenticate::Caller, serving::Peer};
+
+/// Streams that the tokens of one pod may have open. A proxy needs one.
+pub const MAX_STREAMS_PER_POD: usize = 128;
 
 /// All open streams.
 #[derive(Debug, Default)]
 pub struct Connections {
     open: Mutex<BTreeMap<u64, Report>>,
     last_id: AtomicU64,
+    /// Open streams by the uid of the caller's pod.
+    per_pod: Mutex<HashMap<String, usize>>,
+    /// By stream.
+    rejections: Mutex<BTreeMap<u64, Rejections>>,
+    rejections_changed: Notify,
+}
+
+/// One of a pod's streams; dropping it frees the slot.
+#[derive(Debug)]
+pub struct Slot {
+    all: Arc<Connections>,
+    pod: String,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut per_pod = self.all.per_pod.lock();
+        match per_pod.get_mut(&self.pod) {
+            Some(open @ 2..) => *open -= 1,
+            _ => drop(per_pod.remove(&self.pod)),
+        }
+    }
 }
 
 /// One stream, as the debug page shows it.
@@ -52,6 +79,25 @@ pub struct Connection {
 }
 
 impl Connections {
+    /// Takes a slot for a stream, unless the caller's pod is at [`MAX_STREAMS_PER_POD`].
+    pub fn reserve(self: &Arc<Self>, caller: &Caller) -> Option<Slot> {
+        let mut per_pod = self.per_pod.lock();
+        let open = per_pod.entry(caller.pod.uid.clone()).or_default();
+        (*open < MAX_STREAMS_PER_POD).then(|| {
+            *open += 1;
+            Slot {
+                all: Arc::clone(self),
+                pod: caller.pod.uid.clone(),
+            }
+        })
+    }
+
+    /// Waits until the rejections of any stream change, and returns those of all streams.
+    pub async fn changed_rejections(&self) -> Rejections {
+        self.rejections_changed.notified().await;
+        self.rejections.lock().values().cloned().flatten().collect()
+    }
+
     /// Enters a stream.
     pub fn open(self: &Arc<Self>, node: &Node, peer: Option<Peer>) -> Connection {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
@@ -90,6 +136,19 @@ impl Connection {
         &self.node
     }
 
+    /// Replaces the resources that this stream rejects.
+    pub fn set_rejections(&self, now: &Rejections) {
+        let mut all = self.all.rejections.lock();
+        let before = if now.is_empty() {
+            all.remove(&self.id)
+        } else {
+            all.insert(self.id, now.clone())
+        };
+        if before.unwrap_or_default() != *now {
+            self.all.rejections_changed.notify_one();
+        }
+    }
+
     /// Notes what the session has come to.
     pub fn update(&self, session: &Session) {
         if let Some(report) = self.all.open.lock().get_mut(&self.id) {
@@ -102,6 +161,7 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.all.open.lock().remove(&self.id);
+        self.set_rejections(&Rejections::new());
         metrics::gauge!("pilot_xds").decrement(1.0);
     }
 }

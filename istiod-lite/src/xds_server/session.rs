@@ -152,6 +152,11 @@ impl Session {
         }
     }
 
+    /// The waypoint that the client is an instance of.
+    pub fn waypoint(&self) -> Option<&NamespacedName> {
+        self.waypoint.as_ref()
+    }
+
     /// Whether the client asks for workloads and services by key: [`Self::push`] has to
     /// find them then.
     pub fn is_on_demand(&self) -> bool {

@@ -49,7 +49,7 @@ impl Index {
                 Host {
                     host,
                     entry,
-                    canonical: self.canonical(name, host),
+                    canonical: self.canonical(name, entry, host),
                     visibility,
                     vips: &granted.vips,
                 },

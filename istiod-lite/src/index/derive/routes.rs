@@ -6,16 +6,19 @@ use cluster::Kind;
 use prost::Message as _;
 use proto::waypoint as wire;
 
-use super::{Derived, Index};
+use super::{Derived, Index, Siblings, siblings::MAX_ROUTES};
 use crate::{
     catalogue::ResourceType,
     facts::{NamespacedName, Problem, mesh_config::Visibility, service::ServicePort},
-    status::routes::{self, Found, ParentStatus},
+    status::{
+        Verdict,
+        routes::{self, Found, ParentStatus},
+    },
     translate::{
         policy::TargetKey,
         route::{
             Carried, ParentKey, Reference, Route, RouteId, Unresolved, reachable,
-            serving::{self, Attached, Resolver, Served},
+            serving::{self, Resolver, Served},
         },
         waypoint::Binding,
         workload,
@@ -27,23 +30,6 @@ impl Index {
     pub(in crate::index) fn route(&self, id: &RouteId) -> Option<&Route> {
         let here = self.world.inhabitants(&id.name.namespace)?;
         here.routes.get(&(id.kind, id.name.name.clone()))
-    }
-
-    /// The routes that are for a service.
-    fn routes_for(&self, parent: &ParentKey) -> Vec<Attached<'_>> {
-        let ids = self
-            .world
-            .routes_by_parent
-            .get(parent)
-            .into_iter()
-            .flatten();
-        let attached = ids.filter_map(|id| {
-            let route = self.route(id)?;
-            let parents = route.parents.iter();
-            let parents = parents.filter(|one| one.object == *parent).collect();
-            Some(Attached { id, route, parents })
-        });
-        attached.collect()
     }
 
     /// The message of a service for each waypoint that serves it: whose, under which name, and what it says.
@@ -73,10 +59,13 @@ impl Index {
             token_rules: self.token_rules_for(&target),
             virtuals: &self.virtuals_for(hostname, namespace, binding),
         };
+        let backends = self.foreign_backends(&served);
         let message = serving::service(served, self);
         let name = workload::host_key(namespace, hostname);
         let each = waypoints.into_iter().map(|waypoint| {
             let mut own = message.clone();
+            let policies = |backend| self.backend_policies(backend, waypoint);
+            own.backends = backends.iter().filter_map(policies).collect();
             own.telemetry = self.telemetry_for(waypoint, Some(&target));
             for closed in self.closed_by_plugins(Some(parent), waypoint) {
                 closed.close(&mut own);
@@ -92,7 +81,7 @@ impl Index {
         each.collect()
     }
 
-    pub(super) fn derive_route(&self, id: &RouteId) -> Option<Derived> {
+    pub(super) fn derive_route(&self, id: &RouteId, siblings: &mut Siblings) -> Option<Derived> {
         let route = self.route(id)?;
         let targets = route.targets().filter_map(|(carried, target)| {
             let resolved = self.resolve(id, &target.reference, (None, carried));
@@ -122,17 +111,31 @@ impl Index {
                 .push(Problem::new("spec.parentRefs", words));
         }
         for parent in &route.parents {
-            let attached = self.routes_for(&parent.object);
             let found = self.parent_service(&parent.object, &mut derived.gateways);
+            let ports = found.as_ref().map_or(&[][..], |(ports, _)| ports);
+            let siblings = siblings.of(self, &parent.object, ports);
+            let rivals = siblings.first.get(&id.name.namespace).into_iter().flatten();
+            let attached = self.attached(rivals, &parent.object);
             let found = found.as_ref().map(|(ports, binding)| Found {
                 namespace: &parent.object.name().namespace,
                 ports,
                 binding,
                 routes: &attached,
             });
+            let mut conditions = routes::conditions(id, route, parent, found, &unresolved);
+            if !siblings.admitted.contains(id) {
+                let service = parent.object.name();
+                let words = format!(
+                    "a namespace may attach {MAX_ROUTES} routes to service {service}; this one is left out"
+                );
+                derived
+                    .problems
+                    .push(Problem::new("spec.parentRefs", &words));
+                conditions = vec![routes::accepted(Verdict::False, "TooManyRoutes", words)];
+            }
             derived.parents.push(ParentStatus {
                 reference: parent.reference.clone(),
-                conditions: routes::conditions(id, route, parent, found, &unresolved),
+                conditions,
             });
         }
         Some(derived)

@@ -9,6 +9,7 @@ use super::{Derived, Index};
 use crate::{
     facts::{
         Labels, NamespacedName,
+        endpoint::is_server_name,
         plugin::{Covers, Fails, Target},
         selects,
     },
@@ -313,7 +314,7 @@ fn named(
     if let Some(tls) = &mut policy.tls
         && tls.server_name.is_empty()
     {
-        if host.contains('*') {
+        if !is_server_name(host) {
             let words = format!(
                 "the DestinationRule of {host} has to say in tls.sni which server TLS is begun with"
             );

@@ -38,8 +38,8 @@ impl Index {
             claimed.extend(before.hosts.iter().cloned());
             for host in &before.hosts {
                 if let Some(claimants) = self.world.hosts.get_mut(host) {
-                    claimants.remove(name);
-                    if claimants.is_empty() {
+                    claimants.remove(name, before.created);
+                    if claimants.iter().next().is_none() {
                         self.world.hosts.remove(host);
                     }
                 }
@@ -58,7 +58,7 @@ impl Index {
             claimed.extend(facts.hosts.iter().cloned());
             for host in &facts.hosts {
                 let claimants = self.world.hosts.entry(host.clone()).or_default();
-                claimants.insert(name.clone());
+                claimants.insert(name, facts.created);
             }
             if let Some(allocator) = &mut self.allocator {
                 unallocated.extend(allocator.claim(name, &facts));
@@ -71,7 +71,7 @@ impl Index {
         }
         self.dirty.extend(touched);
         self.unallocated.extend(unallocated);
-        self.mark_claimants(claimed.iter());
+        self.dirty_hosts.extend(claimed);
         self.mark_routes_for(&ParentKey::Entry(name.clone()));
         self.forget_deserted(&name.namespace);
     }
@@ -163,7 +163,7 @@ impl Index {
         let entries = here.entries.keys();
         let entries = entries.map(|entry| NamespacedName::new(namespace, entry.clone()));
         self.dirty.extend(entries.map(Subject::Entry));
-        self.mark_claimants(hosts.iter());
+        self.dirty_hosts.extend(hosts);
         self.mark_routes_into(namespace);
     }
 }

@@ -31,7 +31,7 @@ impl Index {
             self.forget_deserted(namespace);
             return;
         }
-        let mut touched = BTreeSet::from([Subject::Route(id.clone())]);
+        self.dirty.insert(Subject::Route(id.clone()));
         let parents = before.iter().chain(&facts).flat_map(|route| &route.parents);
         let parents: BTreeSet<ParentKey> = parents.map(|parent| parent.object.clone()).collect();
         if let Some(before) = &before {
@@ -79,12 +79,9 @@ impl Index {
             let here = self.world.namespaces.entry(namespace.clone()).or_default();
             here.routes.insert(key, facts);
         }
-        for parent in &parents {
-            touched.insert(Subject::of_parent(parent));
-            // Which of several kinds counts may be another now.
-            touched.extend(of(&self.world.routes_by_parent, parent));
-        }
-        self.dirty.extend(touched);
+        self.dirty.extend(parents.iter().map(Subject::of_parent));
+        // Which of several kinds counts may be another now.
+        self.dirty_parents.extend(parents);
         for host in &hosts {
             self.mark_host(host);
         }
@@ -98,7 +95,14 @@ impl Index {
             ParentKey::Entry(name) => TargetKey::Entry(name.clone()),
         });
         self.mark_tls_policies_for(parent);
-        self.dirty.extend(of(&self.world.routes_by_parent, parent));
+        self.dirty_parents.insert(parent.clone());
+    }
+
+    /// Marks the routes of the services whose routes were noted as dirty.
+    pub(in crate::index) fn expand_dirty_parents(&mut self) {
+        for parent in std::mem::take(&mut self.dirty_parents) {
+            self.dirty.extend(of(&self.world.routes_by_parent, &parent));
+        }
     }
 
     /// Marks what is said of the routes and policies that are for any service of a namespace.

@@ -12,6 +12,7 @@ use crate::{
         Labels, NamespacedName,
         plugin::{Plugin, Target},
     },
+    index::hosts::Claimants,
     translate::{
         destination_rule::DestinationRule,
         route::{Host, closeness, names_of},
@@ -128,7 +129,12 @@ impl Index {
     pub(super) fn having(&self, name: &str) -> BTreeSet<Subject> {
         if !name.starts_with('*') {
             let service = self.name_of_host(name).map(Subject::Service);
-            let entries = self.world.hosts.get(name).into_iter().flatten();
+            let entries = self
+                .world
+                .hosts
+                .get(name)
+                .into_iter()
+                .flat_map(Claimants::iter);
             let entries = entries.cloned().map(Subject::Entry);
             return service.into_iter().chain(entries).collect();
         }

@@ -6,7 +6,7 @@ use cluster::kinds::destination_rule as dr;
 use proto::waypoint as wire;
 
 use super::Told;
-use crate::facts::endpoint::is_host;
+use crate::facts::endpoint::{is_host, is_server_name};
 
 /// Where a waypoint has a Secret that is named: mounted there, so that its key comes neither this way nor into other hands.
 const CREDENTIALS: &str = "/var/run/secrets/credentials";
@@ -71,7 +71,7 @@ pub(super) fn read(
         );
     }
     let sni = given.sni.to_ascii_lowercase();
-    if !sni.is_empty() && !is_host(&sni) {
+    if !sni.is_empty() && !is_server_name(&sni) {
         told.close(
             format!("{at}.sni"),
             &format!("{sni:?} is no name of a server"),
@@ -101,7 +101,7 @@ fn names(given: &[String], at: &str, told: &mut Told) -> Vec<String> {
     for (position, name) in given.iter().take(MAX_NAMES).enumerate() {
         if name.parse::<spiffe::SpiffeId>().is_ok() {
             names.push(name.clone());
-        } else if is_host(&name.to_ascii_lowercase()) {
+        } else if is_server_name(&name.to_ascii_lowercase()) {
             names.push(name.to_ascii_lowercase());
         } else {
             let words = format!("{name:?} is neither a DNS name nor a SPIFFE id");

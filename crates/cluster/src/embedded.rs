@@ -1,0 +1,26 @@
+// SPDX-License-Identifier: Apache-2.0
+//! YAML that is embedded in an object, such as an entry of a ConfigMap.
+
+use crate::tree;
+
+/// What the anchors and aliases of one text may copy.
+const MAX_COPIED_BYTES: usize = 1 << 20;
+
+/// Checks that a text is YAML whose aliases are safe to expand.
+///
+/// # Errors
+/// The line and the cause.
+pub fn check_yaml(text: &str) -> Result<(), String> {
+    let mut budget = MAX_COPIED_BYTES;
+    match tree::from_yaml(text, &mut budget) {
+        Ok(documents) if documents.over_budget.is_none() => Ok(()),
+        Ok(_) => Err(format!(
+            "its aliases expand to more than {MAX_COPIED_BYTES} bytes"
+        )),
+        Err(error) => Err(format!(
+            "line {}: {}",
+            error.line.unwrap_or(1),
+            error.reason
+        )),
+    }
+}
