@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Authorization of foreign routes: those from another namespace than the service that they are attached to. Pure.
+//! Authorization of foreign routes: those from another namespace than the service that they are attached to, and
+//! those of a namespace that shares this waypoint which lead out of that namespace. Pure.
 //!
 //! A backend sees the waypoint's identity, so a foreign route could lend that identity to its clients. It must give them
 //! only what they would get by calling the backend themselves:

@@ -94,10 +94,18 @@ impl Conversation {
         }
     }
 
-    /// Whether a route of this namespace is foreign to the service that the client called.
-    pub fn is_foreign(&self, route_namespace: &str) -> bool {
+    /// Whether a route of this namespace is foreign: to the service that the client called, or to both this waypoint and
+    /// one of its backends.
+    pub fn is_foreign<'d>(
+        &self,
+        route_namespace: &str,
+        mut backends: impl Iterator<Item = &'d crate::route::Destination>,
+    ) -> bool {
+        let is_other = |namespace: &str| namespace != route_namespace;
         let service = self.destination.service();
-        service.is_some_and(|service| *service.namespace != *route_namespace)
+        service.is_some_and(|service| is_other(&service.namespace))
+            || (is_other(&self.waypoint.own.namespace)
+                && backends.any(|to| is_other(&to.namespace)))
     }
 
     /// Made with the first request.

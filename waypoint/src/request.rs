@@ -166,7 +166,10 @@ impl Life<'_> {
                 self.exchange.by_route(Arc::clone(&forward.rule.text));
                 let to = forward.destination;
                 let target;
-                if self.conversation.is_foreign(&forward.rule.name.namespace) {
+                if self
+                    .conversation
+                    .is_foreign(&forward.rule.name.namespace, forward.backends())
+                {
                     let request =
                         self.rewrite(&rules, (&head, &asked), token.as_ref(), &forward)?;
                     let request = rewritten.insert(Box::new(request));

@@ -236,7 +236,8 @@ async fn connect(
         flag: Flag::NoRoute,
         reason: reason.to_string().into(),
     })?;
-    let is_foreign = namespace.is_none_or(|namespace| conversation.is_foreign(namespace));
+    let is_foreign =
+        namespace.is_none_or(|namespace| conversation.is_foreign(namespace, std::iter::once(to)));
     let facts = tracked.facts();
     let destination = {
         let known = waypoint.state.read();

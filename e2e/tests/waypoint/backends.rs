@@ -87,9 +87,9 @@ fn laid_out() {
     });
 }
 
-/// The pod answers, and the waypoint says by way of which service. Nobody vouches for an address that is written by hand, so
-/// that it is led to in plain, whoever has it; a pod is led to by a tunnel.
-fn leads_to(path: &str, service: &str, by_hand: bool) {
+/// The pod answers, and the waypoint says by way of which service. A mesh pod is reached by a tunnel, also
+/// where a slice names only its address.
+fn leads_to(path: &str, service: &str) {
     laid_out();
     eventually(&format!("{path} is answered"), HANG_TIMEOUT, || {
         let report = ask_of(SHELVES, path, None)?;
@@ -110,24 +110,23 @@ fn leads_to(path: &str, service: &str, by_hand: bool) {
     ] {
         assert!(entry.is(field, value), "{field} of {entry}");
     }
-    let proven = entry.is("dst.identity", SERVER_ID);
-    assert_eq!(proven, !by_hand, "{entry}");
+    assert!(entry.is("dst.identity", SERVER_ID), "{entry}");
 }
 
 /// B04 of the Gateway API's cases.
 #[test]
 fn b04_a_route_leads_to_a_service_whose_endpoints_are_written_by_hand() {
-    leads_to("/by-hand", "by-hand", true);
+    leads_to("/by-hand", "by-hand");
 }
 
 /// B05 of the Gateway API's cases.
 #[test]
 fn b05_a_route_leads_to_a_service_without_an_address() {
-    leads_to("/headless", "headless", false);
+    leads_to("/headless", "headless");
 }
 
 /// B06 of the Gateway API's cases.
 #[test]
 fn b06_a_route_leads_to_a_service_without_an_address_whose_endpoints_are_written_by_hand() {
-    leads_to("/both", "headless-by-hand", true);
+    leads_to("/both", "headless-by-hand");
 }

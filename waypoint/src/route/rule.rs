@@ -326,6 +326,12 @@ impl<'t> Forward<'t> {
         mirrors.filter_map(|mirror| mirror.fraction.draw(rng).then_some(&mirror.destination))
     }
 
+    /// The destination, and every mirror whether it is drawn or not.
+    pub fn backends(&self) -> impl Iterator<Item = &'t Destination> {
+        let mirrors = self.edits.rule.mirrors.iter().chain(&self.filters.mirrors);
+        std::iter::once(self.destination).chain(mirrors.map(|mirror| &mirror.destination))
+    }
+
     /// What is done to the response.
     pub fn response_edits(&self) -> &ResponseEdits<'t> {
         &self.edits

@@ -403,3 +403,23 @@ async fn no_endpoint_on_loopback_is_dialled() {
     assert!(last_refusal(&world).contains("it is a loopback or unspecified address"));
     assert!(listener.accept().is_err());
 }
+
+#[tokio::test]
+async fn a_namespace_that_shares_the_waypoint_cannot_route_its_own_service_past_a_policy() {
+    let (world, _) = world().await;
+    let mut own = routed(FOREIGN, "safe", vec![]);
+    (own.namespace, own.hostname) = (FOREIGN.into(), "own.tenant.svc.cluster.local".into());
+    let key = NamespacedHostname::new(FOREIGN, &*own.hostname);
+    let address = SocketAddr::from(([10, 96, 9, 9], 80));
+    world.state.update_mesh(|mesh| {
+        let mut service = (**mesh.service("shop", &host("app")).unwrap()).clone();
+        (service.namespace, service.hostname) = (key.namespace.clone(), key.hostname.clone());
+        service.vips[0].address = address.ip();
+        mesh.upsert_service(service)
+    });
+    let compiled = route::Service::compile(&own).unwrap();
+    world.state.update_served(vec![(key, Ok(compiled))], &[]);
+    serve(&world, &service("safe", deny(path_prefix("/admin"))));
+    assert_eq!(world.get(address, "/").await.status, 200);
+    assert_eq!(world.get(address, "/admin").await.status, 403);
+}

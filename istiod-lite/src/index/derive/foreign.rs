@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The policies that a waypoint needs for foreign routes: those from another namespace than the service they are for.
+//! The policies that a waypoint needs for foreign routes: those from another namespace than the service they are for,
+//! and those that lead out of a namespace other than the waypoint's.
 //!
 //! The waypoint connects to a backend's endpoints itself, past the backend's own waypoint. So it enforces that waypoint's
 //! policies and the backend's in its place. It refuses a backend whose policies are left out here.
@@ -24,12 +25,18 @@ impl Index {
     /// Namespace and host of each backend and mirror of a service's foreign routes.
     pub(super) fn foreign_backends(&self, served: &Served<'_>) -> BTreeSet<(String, String)> {
         let routes = served.routes.iter().chain(served.virtuals);
-        let foreign = routes.filter(|attached| *attached.id.name.namespace != *served.namespace);
         let mut backends = BTreeSet::new();
-        for attached in foreign {
+        for attached in routes {
+            let own = &*attached.id.name.namespace;
+            if own == served.namespace && own == &*served.waypoint.namespace {
+                continue;
+            }
             for (carried, target) in attached.route.targets() {
                 let resolved = self.resolve(attached.id, &target.reference, (None, carried));
-                backends.extend(resolved.ok().map(|to| (to.namespace, to.hostname)));
+                let foreign = resolved
+                    .ok()
+                    .filter(|to| own != served.namespace || own != to.namespace);
+                backends.extend(foreign.map(|to| (to.namespace, to.hostname)));
             }
         }
         backends

@@ -15,11 +15,16 @@ impl Index {
             _ => None,
         });
         let backends = self.dirty.iter().chain(of_waypoints.flatten());
-        let routes: BTreeSet<&RouteId> = backends
-            .flat_map(|backend| self.routes_to(backend))
-            .collect();
+        // Each route with whether that backend is in another namespace.
+        let mut routes = BTreeSet::new();
+        for backend in backends {
+            if let Subject::Service(name) | Subject::Entry(name) = backend {
+                let leading = self.routes_to(backend).into_iter();
+                routes.extend(leading.map(|id| (id, id.name.namespace != name.namespace)));
+            }
+        }
         let mut parents = Vec::new();
-        for id in routes {
+        for (id, leads_out) in routes {
             let Some(route) = self.route(id) else {
                 continue;
             };
@@ -29,7 +34,7 @@ impl Index {
                 .map(|parent| Subject::of_parent(&parent.object));
             let by_host = route.hosts.iter().flat_map(|host| self.having(host));
             parents.extend(named.chain(by_host).filter(|parent| {
-                matches!(parent, Subject::Service(name) | Subject::Entry(name) if name.namespace != id.name.namespace)
+                leads_out || matches!(parent, Subject::Service(name) | Subject::Entry(name) if name.namespace != id.name.namespace)
             }));
         }
         self.dirty.extend(parents);
