@@ -297,7 +297,7 @@ spec:
 }
 
 #[test]
-fn without_resolution_a_connection_goes_where_the_client_sent_it() {
+fn a_pod_keeps_its_address_when_an_entry_without_resolution_claims_it() {
     let server = pod("outside", "lone", "lone", Node::B);
     let account =
         "apiVersion: v1\nkind: ServiceAccount\nmetadata: {name: web, namespace: outside}\n";
@@ -314,9 +314,13 @@ fn without_resolution_a_connection_goes_where_the_client_sent_it() {
     for (client, node) in CLIENTS {
         let entry = logged(node, echo(client, lone).unwrap());
         assert!(entry.is("dst.addr", &lone.to_string()), "{entry}");
-        // Without the entry, the pod at that address would have a name.
-        assert!(entry.field("dst.workload").is_none(), "{entry}");
+        assert!(entry.is("dst.workload", "lone"), "{entry}");
     }
+    let conflict = condition("ServiceEntry", "shop/pass", "culvert.io/AddressConflict");
+    assert!(
+        conflict["message"].to_string().contains("Pod outside/lone"),
+        "{conflict}"
+    );
 }
 
 #[test]

@@ -380,8 +380,12 @@ impl Index {
     }
 
     /// What an object's author is to be told.
-    pub fn conditions(&self, object: &ObjectKey) -> &[Condition] {
-        self.conditions.get(object).map_or(&[], Vec::as_slice)
+    pub fn conditions(&self, object: &ObjectKey) -> Vec<Condition> {
+        let derived = self.conditions.get(object).into_iter().flatten();
+        let unknown = self
+            .standing(object)
+            .and_then(|standing| standing.unknown_fields.as_ref());
+        derived.chain(unknown).cloned().collect()
     }
 
     /// What the author of a route is to be told, for each of its services.

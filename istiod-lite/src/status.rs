@@ -50,10 +50,12 @@ const WAYPOINT_MISSING: &str = "istio.io/WaypointMissing";
 const VISIBILITY_APPLIED: &str = "istio.io/VisibilityApplied";
 const ADDRESS_CONFLICT: &str = "culvert.io/AddressConflict";
 const PROXY_REJECTED: &str = "culvert.io/ProxyRejected";
+const UNKNOWN_FIELDS: &str = "culvert.io/UnknownFields";
 const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 
 /// All the questions that we answer. What others say of an object is not ours to judge.
-const OURS: [&str; 7] = [
+const OURS: [&str; 8] = [
+    UNKNOWN_FIELDS,
     PROXY_REJECTED,
     ADDRESS_CONFLICT,
     policies::WAYPOINT_ACCEPTED,
@@ -277,6 +279,23 @@ pub fn proxy_rejected(message: String) -> Condition {
     }
 }
 
+/// Names the fields that were dropped from an object that is not a security resource.
+pub fn unknown_fields(object: &cluster::Object) -> Option<Condition> {
+    let dropped = object
+        .defects()
+        .iter()
+        .filter(|defect| defect.loss != kinds::Loss::Nothing);
+    let fields: Vec<_> = dropped
+        .map(|defect| format!("{}: {}", defect.field, defect.reason))
+        .collect();
+    (!fields.is_empty() && !object.kind().is_security()).then(|| Condition {
+        kind: UNKNOWN_FIELDS,
+        verdict: Verdict::True,
+        reason: "UnknownField",
+        message: crate::translate::route::said(&fields),
+    })
+}
+
 /// How far ztunnel enforces a policy.
 pub fn ztunnel_accepted(acceptance: &Acceptance) -> Option<Condition> {
     let (verdict, reason, message) = match acceptance {
@@ -353,7 +372,7 @@ pub fn tasks(index: &Index, objects: &BTreeSet<ObjectKey>, now: Timestamp) -> Ve
             return route_task((object, list), wanted, index.standing(object), now);
         }
         let wanted = Wanted {
-            conditions: index.conditions(object),
+            conditions: &index.conditions(object),
             addresses: index.allocation(object),
         };
         task(object, wanted, index.standing(object), now)

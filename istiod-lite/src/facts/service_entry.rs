@@ -177,7 +177,11 @@ pub fn read(entry: &kinds::ServiceEntry) -> Read<Option<ServiceEntry>> {
         hosts: hosts(&spec.hosts, &mut problems),
         vips,
         allocation,
-        export_to: export_to(&spec.export_to, namespace, &mut problems),
+        export_to: export_to(
+            &written_export_to(entry, &mut problems),
+            namespace,
+            &mut problems,
+        ),
         allocated: allocated(entry.status.as_ref(), &mut problems),
         ports: ports(&spec.ports, &mut problems),
         resolution,
@@ -225,6 +229,19 @@ fn over_limit(spec: &kinds::ServiceEntrySpec) -> Option<Problem> {
     let reason =
         format!("has {count} {what}, and the limit is {limit}; the whole entry is left out");
     Some(Problem::new(field, reason))
+}
+
+/// An unknown field that holds a list of names may be a misspelt `exportTo`, which must not widen the entry.
+fn written_export_to(entry: &kinds::ServiceEntry, problems: &mut Vec<Problem>) -> Vec<String> {
+    let is_list = |defect: &&kinds::Defect| matches!(&defect.loss, kinds::Loss::Field { value, .. } if value[0].is_string());
+    match entry.defects.iter().find(is_list) {
+        Some(defect) if entry.spec.export_to.is_empty() => {
+            let effect = "may be a misspelt exportTo: only this namespace sees the entry";
+            problems.push(Problem::new(&defect.field, effect));
+            vec![".".to_owned()]
+        }
+        _ => entry.spec.export_to.clone(),
+    }
 }
 
 fn export_to(texts: &[String], own: &str, problems: &mut Vec<Problem>) -> Option<BTreeSet<String>> {

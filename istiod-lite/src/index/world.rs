@@ -132,6 +132,8 @@ pub struct Standing {
     pub version: String,
     /// Whether it is another control plane's, so that nothing of ours is to be said of it.
     pub left: bool,
+    /// The condition that names its unknown fields. The security kinds name theirs in their own conditions.
+    pub unknown_fields: Option<status::Condition>,
 }
 
 /// What is said of an object, whoever wrote it.
@@ -158,6 +160,7 @@ impl Standing {
             parents: carried.parents,
             version: version.unwrap_or_default(),
             left: false,
+            unknown_fields: status::unknown_fields(object),
         }
     }
 
@@ -165,6 +168,7 @@ impl Standing {
     pub(super) fn left(object: &Object, carried: Carried) -> Self {
         Self {
             left: true,
+            unknown_fields: None,
             ..Self::of(object, carried)
         }
     }

@@ -24,6 +24,7 @@ fn standing(conditions: Vec<kinds::Condition>) -> Standing {
         parents: Vec::new(),
         version: String::new(),
         left: false,
+        unknown_fields: None,
     }
 }
 

@@ -79,3 +79,8 @@ apiVersion: networking.istio.io/v1
 kind: ServiceEntry
 metadata: {name: hidden, namespace: acme, creationTimestamp: "2026-01-01T00:00:00Z"}
 spec: {hosts: [hidden.example.com], exportTo: ["~"]}
+---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: misspelt, namespace: acme}
+spec: {hosts: [misspelt.example.com], exportto: ["."]}
