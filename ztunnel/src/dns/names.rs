@@ -8,6 +8,9 @@
 //!  the name itself ─► its short forms completed, as a cluster's resolver would ─► the same without a search domain
 //!       each of them: exact host ─► *.its domain ─► … ─► *.its last label
 //! ```
+//!
+//! The Kubernetes Services and the client's own ServiceEntries are tried first, by their exact hosts. Otherwise another
+//! namespace's entry could answer for a search-path expansion of a Service's name.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -111,7 +114,33 @@ fn find<'a>(
     client: Client<'_>,
     host: &str,
 ) -> Option<Found<'a>> {
-    let look = |name: &str| by_name(store, domains, client, name);
+    let exact = |name: &str| {
+        let service = by_host(store, domains, client, name)?;
+        let is_assigned = service.entry.is_none() && is_of_cluster(domains, service);
+        (is_assigned || *service.namespace == *client.namespace).then_some((service, Form::Exact))
+    };
+    let any = |name: &str| by_name(store, domains, client, name);
+    search(domains, client, host, exact).or_else(|| {
+        let found = search(domains, client, host, any)?;
+        // The cluster's resolver knows the pods of a headless Service, such as `db-0.db.shop`.
+        let is_pod = |name: &str| {
+            let (service, _) = exact(name.split_once('.')?.1)?;
+            (service.vips.is_empty() && service.namespace != found.service.namespace)
+                .then_some((service, Form::Exact))
+        };
+        search(domains, client, host, is_pod)
+            .is_none()
+            .then_some(found)
+    })
+}
+
+/// Looks for a name, and then for the name without each search domain.
+fn search<'a>(
+    domains: &Domains,
+    client: Client<'_>,
+    host: &str,
+    look: impl Fn(&str) -> Option<(&'a Arc<Service>, Form)> + Copy,
+) -> Option<Found<'a>> {
     let whole = |(service, _)| Found {
         service,
         alias_of: None,
@@ -181,17 +210,36 @@ fn by_name<'a>(
     client: Client<'_>,
     name: &str,
 ) -> Option<(&'a Arc<Service>, Form)> {
-    if let Some(service) = by_host(store, domains, client, name) {
+    let look = |host: &str| {
+        let service = by_host(store, domains, client, host);
+        service.filter(|service| may_answer(domains, client, service, name))
+    };
+    if let Some(service) = look(name) {
         return Some((service, Form::Exact));
     }
     let mut rest = name;
     while let Some((_, parent)) = rest.split_once('.') {
-        if let Some(service) = by_host(store, domains, client, &format!("*.{parent}")) {
+        if let Some(service) = look(&format!("*.{parent}")) {
             return Some((service, Form::Wildcard));
         }
         rest = parent;
     }
     None
+}
+
+/// In the cluster's domain, a service of another namespace than the client's answers only for names in its namespace's
+/// subdomain, and for a host of the form `name.namespace.svc.domain` that it names exactly.
+fn may_answer(domains: &Domains, client: Client<'_>, service: &Service, name: &str) -> bool {
+    let within = name.strip_suffix(&*domains.cluster);
+    let Some(within) = within.and_then(|within| within.strip_suffix('.')) else {
+        return true;
+    };
+    match within.rsplit('.').collect::<Vec<_>>()[..] {
+        _ if *service.namespace == *client.namespace => true,
+        ["svc", namespace, ..] if namespace == &*service.namespace => true,
+        ["svc", _, _] => *service.hostname == *name,
+        _ => false,
+    }
 }
 
 /// Of the services of a host that the client may see and that can be answered with addresses: its own namespace's, else

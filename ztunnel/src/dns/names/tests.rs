@@ -349,3 +349,57 @@ fn the_order_of_addresses_is_drawn_anew_each_time() {
         .collect();
     assert_eq!(firsts.len(), 8);
 }
+
+#[test]
+fn an_entry_of_another_namespace_answers_for_no_name_of_a_service_or_pod() {
+    const CLAIMED: &str = "192.0.2.1";
+    let search = [
+        ".shop.svc.cluster.local",
+        ".svc.cluster.local",
+        ".cluster.local",
+        "",
+    ];
+    let names = [
+        "app",
+        "app.shop",
+        "app.shop.svc",
+        "app.shop.svc.cluster.local",
+        "db-0.db.shop",
+        "db-0.db.shop.svc.cluster.local",
+    ];
+    let queries: Vec<_> = names
+        .iter()
+        .flat_map(|name| search.map(|domain| format!("{name}{domain}")))
+        .collect();
+    let wildcards = [
+        "*.local",
+        "*.cluster.local",
+        "*.svc.cluster.local",
+        "*.shop.svc.cluster.local",
+        "*.shop",
+        "*.svc",
+    ];
+    for host in queries.iter().map(String::as_str).chain(wildcards) {
+        let store = store(vec![
+            Service {
+                canonical: true,
+                ..service("shop", "app.shop.svc.cluster.local", &["10.96.0.1"])
+            },
+            service("shop", "db.shop.svc.cluster.local", &[]),
+            Service {
+                entry: Some(Box::default()),
+                ..service("acme", host, &[CLAIMED])
+            },
+        ]);
+        // A resolver takes the first answer on its search path.
+        for name in names {
+            let answers = search
+                .map(|domain| asked(&store, CLIENT, &format!("{name}{domain}"), RecordType::A));
+            let first = answers.iter().find(|answer| *answer != "forward");
+            assert!(
+                first.is_none_or(|answer| !answer.contains(CLAIMED)),
+                "{host}, {name}: {answers:?}"
+            );
+        }
+    }
+}
