@@ -18,6 +18,7 @@ mod once;
 mod outgoing;
 mod read;
 mod reauthorize;
+mod recheck;
 mod reply;
 mod target;
 mod upgrade;
@@ -80,6 +81,7 @@ pub async fn respond(
         exchange,
         for_client: ForClient::default(),
         backend_facts: None,
+        handshakes: None,
     });
     match Box::pin(life.run(head, body, framed)).await {
         Ok(Done::Answered(mut response, answered)) => {
@@ -93,8 +95,8 @@ pub async fn respond(
             }))
         }
         Ok(Done::Upgraded(response, upgraded)) => {
-            let stop = conversation.tracked.stop().clone();
-            upgraded.carry(life.exchange, stop);
+            let handshakes = life.handshakes.take().unwrap_or_default();
+            upgraded.carry(life.exchange, Arc::clone(&conversation), handshakes);
             Ok(response.map(Downward::detached))
         }
         Err(reply) => {
@@ -118,6 +120,8 @@ struct Life<'c> {
     for_client: ForClient,
     /// Set once the request is authorized for the backend of a foreign route.
     backend_facts: Option<Box<Facts>>,
+    /// For a request that asks for an upgrade: what was authorized.
+    handshakes: Option<Vec<recheck::Handshake>>,
 }
 
 impl Life<'_> {
@@ -134,6 +138,7 @@ impl Life<'_> {
         }
         let asked = read(&head, rules.settings.normalization)?;
         let wish = Wish::of(&mut head, &self.conversation.waypoint.upgrades)?;
+        self.handshakes = wish.as_ref().map(|_| Vec::new());
         self.sanitize(&mut head.headers, wish.as_ref());
         let client = head.extensions.remove::<OnUpgrade>();
 
@@ -174,6 +179,9 @@ impl Life<'_> {
                         self.rewrite(&rules, (&head, &asked), token.as_ref(), &forward)?;
                     let request = rewritten.insert(Box::new(request));
                     (head, target, body) = Box::pin(self.reauthorize(request, to, body)).await?;
+                    if let Some([_, of_backend]) = self.handshakes.as_deref_mut() {
+                        of_backend.backend = Some(to.clone());
+                    }
                 } else {
                     target = self.routed(to, None)?;
                 }

@@ -55,7 +55,7 @@ pub struct BadRule {
 }
 
 /// A token that is good.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Accepted {
     /// Those whose words count are lists of them.
     pub claims: Map<String, Value>,

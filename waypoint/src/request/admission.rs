@@ -110,6 +110,14 @@ impl Life<'_> {
         }
         self.exchange.decided(decided);
         if !decision.verdict.is_denied() {
+            if let Some(handshakes) = &mut self.handshakes {
+                handshakes.push(super::recheck::Handshake {
+                    head: head.clone(),
+                    read: asked.clone(),
+                    token: token.cloned(),
+                    backend: None,
+                });
+            }
             return Ok(());
         }
         let words = decision.verdict.to_string();

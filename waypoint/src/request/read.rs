@@ -13,6 +13,7 @@ use crate::route::Forward;
 use crate::token::Accepted;
 
 /// What a request asks for, read in one way only.
+#[derive(Clone)]
 pub(super) struct Read {
     pub(super) authority: Box<str>,
     pub(super) path: Box<str>,

@@ -6,9 +6,10 @@
 //! 200 (RFC 8441), for WebSockets alone here. Either may stand on either side: what differs is translated. Routes see what
 //! HTTP/1.1 has, a GET.
 
+use std::sync::Arc;
+
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use hbone::Stop;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, StatusCode};
@@ -17,8 +18,10 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
 
+use super::recheck::{self, Handshake};
 use crate::exchange::Exchange;
 use crate::failure::Failure;
+use crate::http::Conversation;
 use crate::hygiene::{self, Malformed};
 use crate::pool::Lease;
 use crate::upstream::Version;
@@ -176,7 +179,12 @@ pub(super) struct Upgraded {
 
 impl Upgraded {
     /// Carries it in a task of its own, which ends the exchange.
-    pub(super) fn carry(self, exchange: Box<Exchange>, stop: Stop) {
+    pub(super) fn carry(
+        self,
+        exchange: Box<Exchange>,
+        conversation: Arc<Conversation>,
+        handshakes: Vec<Handshake>,
+    ) {
         tokio::spawn(async move {
             let Self {
                 client,
@@ -197,7 +205,8 @@ impl Upgraded {
             };
             let result = tokio::select! {
                 carried = carried => carried,
-                reason = stop.stopped() => Err(Failure::PolicyChanged(reason)),
+                reason = conversation.tracked.stop().stopped() => Err(Failure::PolicyChanged(reason)),
+                reason = recheck::denied(&conversation, &handshakes) => Err(Failure::PolicyChanged(reason)),
             };
             let result = result.map(|(up, down)| exchange.carried(up, down));
             exchange.finish(result);

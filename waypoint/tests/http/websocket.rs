@@ -250,3 +250,29 @@ async fn a_tunnel_to_elsewhere_is_nobodys_to_ask_for() {
         assert_eq!(answer.status(), 404, "{asked:?}");
     }
 }
+
+#[tokio::test]
+async fn an_open_websocket_ends_when_a_policy_denies_its_request() {
+    use crate::policies::{path_prefix, policy};
+
+    let mut world = World::new().await;
+    let to = world.service("app", &[application(SWITCHING).await]);
+    let deny = |path: &str| {
+        let policy = policy(
+            "deny",
+            proto::waypoint::PolicyAction::Deny,
+            &[&[path_prefix(path)]],
+        );
+        world.serve_under("app", Protocol::Http1, vec![], vec![policy]);
+    };
+    deny("/admin");
+    let mut stream = world.connect(to).await;
+    stream.write_all(HEAD.as_bytes()).await.unwrap();
+    heard_to("hello", &mut stream).await;
+    deny("/other");
+    stream.write_all(b"ping").await.unwrap();
+    heard_to("ping", &mut stream).await;
+    deny("/chat");
+    let ended = soon(stream.read(&mut [0])).await;
+    assert!(!matches!(ended, Ok(1..)), "{ended:?}");
+}
