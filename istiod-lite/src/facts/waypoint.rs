@@ -97,9 +97,10 @@ pub enum Bypass {
 }
 
 impl Bypass {
-    /// Reads the annotation of a Pod, Service or Namespace. What is no boolean closes: whoever wrote it wanted something.
+    /// Reads the annotation, or else the label, of a Pod, Service or Namespace. What is no boolean closes: whoever wrote it wanted something.
     pub fn read(meta: &ObjectMeta) -> Option<Self> {
-        let value = annotation(meta, wellknown::REQUIRE_WAYPOINT)?;
+        let key = wellknown::REQUIRE_WAYPOINT;
+        let value = annotation(meta, key).or_else(|| super::label(meta, key))?;
         Some(match value {
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Self::Open,
             _ => Self::Closed,
