@@ -25,6 +25,7 @@ use crate::problem::{self, Problem, Severity};
 use crate::source::{Batch, Events};
 
 use file::{Definition, File, place, text};
+use saved::Precedence;
 pub(crate) use saved::Saved;
 
 /// What was found where a file should be.
@@ -49,6 +50,8 @@ pub(crate) struct Manifests {
     /// Whether a directory cannot be listed.
     unlisted: bool,
     saved: Option<Saved>,
+    /// Whether the order of the definers from before the restart has been restored.
+    precedence_restored: bool,
     /// Files whose saved form is out of date.
     unsaved: BTreeSet<Arc<Path>>,
     /// Why the last attempt to save failed.
@@ -282,6 +285,7 @@ impl Manifests {
 
     /// What changed since the last commit; None when nothing did. The first commit always gives a batch.
     pub(crate) fn commit(&mut self) -> Option<Batch> {
+        self.restore_precedence();
         let mut events = Events::default();
         let mut applied = Events::default();
         for key in std::mem::take(&mut self.touched) {
@@ -320,6 +324,43 @@ impl Manifests {
         })
     }
 
+    /// Orders the files that define the same object as before the restart. A definition that was added since comes last.
+    fn restore_precedence(&mut self) {
+        let Some(saved) = self.saved.as_ref().filter(|_| !self.precedence_restored) else {
+            return;
+        };
+        self.precedence_restored = !self.unlisted;
+        let precedence = saved.load_precedence();
+        let mut earlier: HashMap<Arc<Path>, File> = HashMap::new();
+        for key in &self.contested {
+            let Some(known) = self.objects.get_mut(key) else {
+                continue;
+            };
+            let order = precedence
+                .get(&key.to_string())
+                .map_or(&[][..], Vec::as_slice);
+            known.definers.sort_by_cached_key(|path| {
+                let rank = order
+                    .iter()
+                    .position(|name| *name == path.to_string_lossy());
+                let file = earlier
+                    .entry(Arc::clone(path))
+                    .or_insert_with(|| File::restored(saved.load(path).unwrap_or_default()));
+                (rank.unwrap_or(usize::MAX), file.definition(key).is_none())
+            });
+            self.touched.insert(Arc::clone(key));
+        }
+    }
+
+    fn precedence(&self) -> Precedence {
+        let orders = self.contested.iter().filter_map(|key| {
+            let definers = self.objects.get(key)?.definers.iter();
+            let names = definers.map(|path| path.to_string_lossy().into_owned());
+            Some((key.to_string(), names.collect()))
+        });
+        orders.collect()
+    }
+
     /// Saves the files that changed. One that cannot be saved is tried again in the next commit.
     fn save(&mut self) {
         let Some(saved) = &self.saved else {
@@ -329,6 +370,9 @@ impl Manifests {
         // Files may have been deleted while no process was watching.
         if self.published_problems.is_none() && !self.unlisted {
             failure = saved.retain(self.files.keys().map(|path| &**path)).err();
+        }
+        if self.precedence_restored {
+            failure = saved.store_precedence(&self.precedence()).err().or(failure);
         }
         self.unsaved.retain(|path| {
             let objects = self.files.get(path).into_iter().flat_map(File::last_valid);

@@ -131,6 +131,34 @@ async fn a_broken_file_keeps_its_last_valid_form_across_restarts() {
 }
 
 #[tokio::test]
+async fn of_two_definitions_the_same_one_is_in_force_after_a_restart() {
+    for second_arrives_while_running in [true, false] {
+        let folder = Folder::new();
+        fs::write(folder.path("manifests/z.yaml"), POLICY).unwrap();
+        let mut source =
+            Directory::open_saving(folder.path("manifests"), folder.path("saved")).unwrap();
+        let first = objects(&source.next().await);
+        let running = second_arrives_while_running.then_some(source);
+        let audit = POLICY.replace("DENY", "AUDIT");
+        fs::write(folder.path("new"), &audit).unwrap();
+        fs::rename(folder.path("new"), folder.path("manifests/a.yaml")).unwrap();
+        if let Some(mut source) = running {
+            assert!(source.next().await.events.is_empty());
+        }
+        for _restart in 0..2 {
+            let batch = folder.start().await;
+            assert_eq!(objects(&batch), first);
+            assert!(batch.problems[0].reason.contains("defined in z.yaml"));
+        }
+        fs::remove_file(folder.path("manifests/z.yaml")).unwrap();
+        let second = objects(&folder.start().await);
+        assert_ne!(second, first);
+        fs::write(folder.path("manifests/z.yaml"), POLICY).unwrap();
+        assert_eq!(objects(&folder.start().await), second);
+    }
+}
+
+#[tokio::test]
 async fn a_deleted_file_stays_deleted() {
     let folder = Folder::new();
     folder.start_with(POLICY).await;

@@ -2,9 +2,9 @@
 //! The last valid objects of each manifest file, kept on disk across restarts.
 //!
 //! Each manifest file has one file here, named by a hash of its path. Each line is a kind, a space and an object as
-//! JSON. Only the owner can read them.
+//! JSON. One more file holds the order of the files that define the same object. Only the owner can read them.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -13,7 +13,11 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh64::xxh64;
 
 use crate::object::Kind;
+use crate::overlay::STATUS_DIRECTORY;
 use crate::packed::Packed;
+
+/// For each object that several files define, those files. The first is in force.
+pub(super) type Precedence = BTreeMap<String, Vec<String>>;
 
 #[derive(Debug)]
 pub(crate) struct Saved {
@@ -50,23 +54,46 @@ impl Saved {
             text.extend_from_slice(&object.json());
             text.push(b'\n');
         }
-        let path = self.path(manifest);
+        self.write(&self.path(manifest), &text)
+    }
+
+    /// The saved precedence. It is empty if there is none, or if it is damaged.
+    pub(super) fn load_precedence(&self) -> Precedence {
+        let text = fs::read(self.precedence_path()).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    pub(super) fn store_precedence(&self, precedence: &Precedence) -> io::Result<()> {
+        let text = match precedence.is_empty() {
+            true => Vec::new(),
+            false => serde_json::to_vec(precedence)?,
+        };
+        self.write(&self.precedence_path(), &text)
+    }
+
+    /// No manifest file has the status directory's name.
+    fn precedence_path(&self) -> PathBuf {
+        self.path(Path::new(STATUS_DIRECTORY))
+    }
+
+    fn write(&self, path: &Path, text: &[u8]) -> io::Result<()> {
         if text.is_empty() {
-            return remove(&path);
+            return remove(path);
         }
-        if fs::read(&path).is_ok_and(|present| present == text) {
+        if fs::read(path).is_ok_and(|present| present == text) {
             return Ok(());
         }
         // An outdated form must not be restored later: without one, a broken file fails closed.
-        self.replace(&path, &text).or_else(|error| {
-            remove(&path)?;
+        self.replace(path, text).or_else(|error| {
+            remove(path)?;
             Err(error)
         })
     }
 
-    /// Removes everything except what is saved for these manifest files.
+    /// Removes everything except the precedence and what is saved for these manifest files.
     pub(super) fn retain<'p>(&self, manifests: impl Iterator<Item = &'p Path>) -> io::Result<()> {
-        let wanted: HashSet<PathBuf> = manifests.map(|manifest| self.path(manifest)).collect();
+        let mut wanted: HashSet<PathBuf> = manifests.map(|manifest| self.path(manifest)).collect();
+        wanted.insert(self.precedence_path());
         let entries = match fs::read_dir(&self.folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries?,
