@@ -2,14 +2,16 @@
 //! No single misspelt or misplaced key in a security resource admits a caller that the correct resource denies.
 //!
 //! Each key of seeded random resources is misspelt, and moved to every place that a wrong indentation can put it. Both
-//! forms pass through the parser and the control plane to the evaluators of ztunnel and the waypoint.
+//! forms pass through the parser and the control plane to the evaluators of ztunnel and the waypoint. The same holds for
+//! the values that the admission policy refuses.
 
 use std::net::IpAddr;
 
 use cluster::{Event, Kind, Object};
 use istiod_lite::catalogue::{Change, ResourceType};
+use istiod_lite::facts::policy::read_peer_authentication;
 use istiod_lite::index::Index;
-use istiod_lite::translate::Mesh;
+use istiod_lite::translate::{self, Mesh};
 use mesh::{AddressBatch, PolicyBatch, Store, Update};
 use prost::Message as _;
 use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
@@ -335,4 +337,136 @@ fn a_mistake_in_a_peer_authentication_admits_nobody_new() {
 #[test]
 fn a_mistake_in_a_request_authentication_admits_nobody_new() {
     check(Kind::RequestAuthentication, 6);
+}
+
+/// Checks that each invalid form is reported, and admits nobody whom the intended spec denies. A form is the intended
+/// spec with some keys replaced.
+fn check_forms(kind: Kind, intended: &Value, forms: &[Value]) {
+    let read = |spec: &Value| {
+        let resource = json!({"metadata": {"name": "t", "namespace": "shop"}, "spec": spec});
+        cluster::fuzzing::at_start(kind, &resource.to_string()).unwrap()
+    };
+    let worlds = [NEIGHBOURS[0], NEIGHBOURS[1], ""];
+    let worlds = worlds.map(|others| [objects(CLUSTER), objects(others)].concat());
+    for form in forms {
+        let mut spec = intended.as_object().unwrap().clone();
+        spec.extend(form.as_object().unwrap().clone());
+        let spec = Value::Object(spec);
+        let mut denials = 0;
+        for world in &worlds {
+            let found = admitted(world, read(&spec));
+            for ((attempt, expected), (_, found)) in
+                admitted(world, read(intended)).iter().zip(found)
+            {
+                denials += usize::from(!expected);
+                assert!(*expected || !found, "{attempt} is admitted by {spec}");
+            }
+        }
+        assert!(denials > 0);
+        let invalid = match read(&spec) {
+            Object::AuthorizationPolicy(one) => {
+                translate::policy::translate(&one, "root").facts.invalid
+            }
+            Object::RequestAuthentication(one) => {
+                translate::authentication::translate(&one, "root")
+                    .facts
+                    .invalid
+            }
+            Object::PeerAuthentication(one) => read_peer_authentication(&one).facts.invalid,
+            other => panic!("{other:?}"),
+        };
+        assert!(invalid.is_some(), "{spec} is not reported");
+    }
+}
+
+fn invalid_targets() -> Vec<Value> {
+    let references = [
+        json!({"kind": "service", "group": "", "name": "web"}),
+        json!({"kind": "Gateway", "name": "wp"}),
+        json!({"name": "web"}),
+        json!({"kind": "Service", "name": ""}),
+        json!({"kind": "Service", "name": "web", "namespace": "bank"}),
+    ];
+    references.map(|one| json!({"targetRefs": [one]})).into()
+}
+
+fn invalid_selectors() -> Vec<Value> {
+    let labels = [
+        json!({"app": "w*"}),
+        json!({"app": "w*", "tier": "front"}),
+        json!({"*": "web"}),
+        json!({"": "web"}),
+        json!({"app": "w".repeat(64)}),
+    ];
+    labels
+        .map(|one| json!({"selector": {"matchLabels": one}}))
+        .into()
+}
+
+#[test]
+fn an_invalid_value_in_an_authorization_policy_admits_nobody_new() {
+    let kind = Kind::AuthorizationPolicy;
+    let selector = json!({"matchLabels": {"app": "web"}});
+    let rules = json!([{"from": [{"source": {"namespaces": ["shop"]}}]}]);
+    for action in ["ALLOW", "DENY"] {
+        let mut shared = vec![
+            json!({"action": null}),
+            json!({"provider": {"name": "external"}}),
+        ];
+        if action == "DENY" {
+            shared.push(json!({"rules": []}));
+        }
+        let targeted = json!({"action": action, "rules": rules, "targetRefs": [{"kind": "Service", "name": "web"}]});
+        check_forms(kind, &targeted, &invalid_targets());
+        check_forms(kind, &targeted, &[json!({"selector": selector})]);
+        check_forms(kind, &targeted, &shared);
+        let selecting = json!({"action": action, "rules": rules, "selector": selector});
+        check_forms(kind, &selecting, &invalid_selectors());
+        check_forms(
+            kind,
+            &selecting,
+            &[json!({"targetRefs": targeted["targetRefs"]})],
+        );
+        check_forms(kind, &selecting, &shared);
+    }
+}
+
+#[test]
+fn an_invalid_value_in_a_peer_authentication_admits_nobody_new() {
+    let intended = json!({
+        "selector": {"matchLabels": {"app": "web"}},
+        "mtls": {"mode": "PERMISSIVE"}, "portLevelMtls": {"80": {"mode": "STRICT"}},
+    });
+    let forms = [
+        json!({"selector": null}),
+        json!({"selector": {}}),
+        json!({"mtls": {"mode": null}}),
+        json!({"portLevelMtls": {}}),
+        json!({"portLevelMtls": {"0": {"mode": "STRICT"}}}),
+        json!({"portLevelMtls": {"80": {"mode": null}}}),
+    ];
+    check_forms(Kind::PeerAuthentication, &intended, &forms);
+    check_forms(Kind::PeerAuthentication, &intended, &invalid_selectors());
+}
+
+#[test]
+fn an_invalid_value_in_a_request_authentication_admits_nobody_new() {
+    let kind = Kind::RequestAuthentication;
+    let intended = any_spec(&mut StdRng::seed_from_u64(0), kind);
+    let values = [
+        ("issuer", json!("")),
+        ("jwksUri", json!("https://issuer/keys")),
+        ("audiences", json!([""])),
+        ("fromHeaders", json!([{"name": ""}])),
+        ("fromParams", json!([""])),
+        ("outputClaimToHeaders", json!([{"header": "x-user"}])),
+    ];
+    let forms = values.map(|(key, value)| {
+        let mut rule = intended["jwtRules"][0].clone();
+        rule[key] = value;
+        json!({"jwtRules": [rule]})
+    });
+    check_forms(kind, &intended, &forms);
+    let targeted = json!({"jwtRules": intended["jwtRules"], "targetRefs": [{"kind": "Service", "name": "web"}]});
+    check_forms(kind, &targeted, &invalid_targets());
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use cluster::kinds;
 
-use self::damage::{Damage, summary};
+use self::damage::{Damage, summary, widened};
 use super::{Labels, Problem, Read, created};
 
 /// Which workloads a policy is for.
@@ -68,13 +68,13 @@ pub enum Mode {
     Strict,
 }
 
-/// Reads a PeerAuthentication. With a misspelt or misplaced key it is STRICT on all ports; a mode that can't be read is
-/// STRICT.
+/// Reads a PeerAuthentication. With a misspelt or misplaced key or an invalid value it is STRICT on all ports; a mode
+/// that can't be read is STRICT.
 pub fn read_peer_authentication(peer: &kinds::PeerAuthentication) -> Read<PeerAuthentication> {
     let spec = &peer.spec;
     let damage = damage(peer);
     let mut problems = damage.harmless().to_vec();
-    let reach = reach(spec.selector.as_ref(), &mut problems);
+    let reach = reach(spec.selector.as_ref().map(widened).as_ref(), &mut problems);
     if damage.is_serious() {
         let overrides = reach == Reach::All && (damage.may_hide_scope() || spec.selector.is_some());
         let effect = match overrides {
@@ -94,18 +94,11 @@ pub fn read_peer_authentication(peer: &kinds::PeerAuthentication) -> Read<PeerAu
     }
     let mtls = spec.mtls.as_ref();
     let mode = mtls.map_or(Mode::Unset, |mtls| mode(mtls, "spec.mtls", &mut problems));
-    if reach == Reach::All && !spec.port_level_mtls.is_empty() {
-        problems.push(Problem::new(
-            "spec.portLevelMtls",
-            "needs a selector; the modes of single ports are ignored",
-        ));
-    }
-    let ports = spec
-        .port_level_mtls
-        .iter()
-        .map(|(port, mtls)| (*port, mode_of_port(*port, mtls, &mut problems)))
-        .filter(|(port, _)| *port != 0 && reach != Reach::All)
-        .collect();
+    let ports = spec.port_level_mtls.iter().map(|(port, mtls)| {
+        let field = format!("spec.portLevelMtls[{port}]");
+        (*port, self::mode(mtls, &field, &mut problems))
+    });
+    let ports = ports.collect();
     Read {
         facts: PeerAuthentication {
             created: created(&peer.metadata),
@@ -124,8 +117,14 @@ fn damage(peer: &kinds::PeerAuthentication) -> Damage {
     let spec = &peer.spec;
     let mut damage = Damage::new(&peer.metadata, &peer.defects);
     damage.add_unknown("spec", &spec.unknown_fields);
-    if let Some(selector) = &spec.selector {
-        damage.add_unknown("spec.selector", &selector.unknown_fields);
+    damage.add_selector(spec.selector.as_ref());
+    let labels = spec.selector.as_ref().map(|one| &one.match_labels);
+    if !spec.port_level_mtls.is_empty() && labels.is_none_or(BTreeMap::is_empty) {
+        let problem = Problem::new("spec.portLevelMtls", "needs a selector");
+        damage.add(problem, &serde_json::json!({"selector": {}}));
+    }
+    if spec.port_level_mtls.contains_key(&0) {
+        damage.add_invalid("spec.portLevelMtls[0]", "is no port number");
     }
     if let Some(mtls) = &spec.mtls {
         damage.add_unknown("spec.mtls", &mtls.unknown_fields);
@@ -134,15 +133,6 @@ fn damage(peer: &kinds::PeerAuthentication) -> Damage {
         damage.add_unknown(&format!("spec.portLevelMtls[{port}]"), &mtls.unknown_fields);
     }
     damage
-}
-
-fn mode_of_port(port: u16, mtls: &kinds::MutualTls, problems: &mut Vec<Problem>) -> Mode {
-    let field = format!("spec.portLevelMtls[{port}]");
-    if port == 0 {
-        problems.push(Problem::new(field, "is no port number; it is ignored"));
-        return Mode::Unset;
-    }
-    mode(mtls, &field, problems)
 }
 
 fn mode(mtls: &kinds::MutualTls, field: &str, problems: &mut Vec<Problem>) -> Mode {

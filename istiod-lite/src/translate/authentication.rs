@@ -2,8 +2,8 @@
 //! A RequestAuthentication as waypoints verify tokens by it.
 //!
 //! ztunnel sees no tokens: one that chooses workloads is enforced by nobody, and its author is told. A rule that can't be
-//! taken as written refuses the tokens of its issuer. A misspelt or misplaced key denies every request to its targets: the
-//! waypoint might not find a token that it should refuse, or pass on a forged claim header.
+//! taken as written refuses the tokens of its issuer. A misspelt or misplaced key or an invalid value denies every request to
+//! its targets: the waypoint might not find a token that it should refuse, or pass on a forged claim header.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use cluster::kinds;
 use http::HeaderName;
 use proto::waypoint as wire;
 
-use super::policy::{Target, may_be_lost, targets};
+use super::policy::{Target, add_invalid_targets, may_be_lost, target_remarks, targets};
 use super::route::fraction;
 use crate::facts::{Problem, Read, policy::damage::Damage};
 
@@ -102,9 +102,10 @@ pub fn translate(
     let damage = damage(written);
     let mut problems = damage.harmless().to_vec();
     let references = (spec.target_ref.as_ref(), spec.target_refs.as_slice());
+    problems.extend(target_remarks(references, namespace));
     let mut targets = targets(references, namespace, root_namespace, &mut problems);
     if damage.is_serious() && may_be_lost(&targets, spec.selector.as_ref(), &damage) {
-        targets.push(Target::namespace(namespace));
+        targets = vec![Target::namespace(namespace)];
     }
     if spec.selector.is_some() || targets.is_empty() {
         problems.push(Problem::new(
@@ -156,15 +157,54 @@ fn damage(written: &kinds::RequestAuthentication) -> Damage {
     let spec = &written.spec;
     let mut damage = Damage::new(&written.metadata, &written.defects);
     damage.add_unknown("spec", &spec.unknown_fields);
-    if let Some(selector) = &spec.selector {
-        damage.add_unknown("spec.selector", &selector.unknown_fields);
-    }
+    damage.add_selector(spec.selector.as_ref());
+    let namespace = written.metadata.namespace.as_deref().unwrap_or_default();
+    add_invalid_targets(
+        (spec.target_ref.as_ref(), &spec.target_refs),
+        namespace,
+        &mut damage,
+    );
     for (index, rule) in spec.jwt_rules.iter().enumerate() {
         let unknown = rule.unknown_fields.iter();
         let unknown = unknown.filter(|(key, _)| *key != PRESENCE);
-        damage.add_unknown(&format!("spec.jwtRules[{index}]"), unknown);
+        let path = format!("spec.jwtRules[{index}]");
+        damage.add_unknown(&path, unknown);
+        add_invalid_values(rule, &path, &mut damage);
     }
     damage
+}
+
+/// Adds the values that leave in doubt which tokens a rule accepts, or where it finds them.
+fn add_invalid_values(rule: &kinds::JwtRule, path: &str, damage: &mut Damage) {
+    match (&rule.jwks, rule.jwks_uri.as_deref()) {
+        (Some(_), Some(_)) => damage.add_invalid(path, "has both jwks and jwksUri"),
+        (_, Some("")) => damage.add_invalid(format!("{path}.jwksUri"), "is empty"),
+        (_, None) if rule.issuer.is_empty() => {
+            damage.add_invalid(path, "has neither issuer nor jwksUri")
+        }
+        _ => {}
+    }
+    let headers = rule.from_headers.iter().map(|header| &header.name);
+    let claims = rule.output_claim_to_headers.iter();
+    let lists: [(&str, Vec<&String>); 6] = [
+        ("audiences", rule.audiences.iter().collect()),
+        ("fromHeaders", headers.collect()),
+        ("fromParams", rule.from_params.iter().collect()),
+        ("fromCookies", rule.from_cookies.iter().collect()),
+        (
+            "spaceDelimitedClaims",
+            rule.space_delimited_claims.iter().collect(),
+        ),
+        (
+            "outputClaimToHeaders",
+            claims.flat_map(|one| [&one.header, &one.claim]).collect(),
+        ),
+    ];
+    for (name, values) in lists {
+        if values.iter().any(|value| value.is_empty()) {
+            damage.add_invalid(format!("{path}.{name}"), "has an empty value");
+        }
+    }
 }
 
 fn rule(written: &kinds::JwtRule, path: &str, of: &str, problems: &mut Vec<Problem>) -> Rule {

@@ -16,6 +16,7 @@
 
 mod fail_closed;
 mod matching;
+mod remarks;
 mod targets;
 mod values;
 mod waypoint;
@@ -25,7 +26,9 @@ use proto::{security as wire, waypoint as wp};
 
 use self::matching::Entry;
 pub use self::targets::{Target, TargetKey};
-pub(in crate::translate) use self::targets::{may_be_lost, targets};
+pub(in crate::translate) use self::targets::{
+    add_invalid_targets, may_be_lost, target_remarks, targets,
+};
 use crate::facts::{
     Problem, Read, annotation,
     policy::{Reach, damage::summary, reach},
@@ -86,9 +89,18 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> R
         mut problems,
     } = translate_intact(&substitute, root_namespace, damage.harmless());
     let mut scope = "where it applies";
+    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+    if policy.spec.selector.is_some() && has_references(&policy.spec) {
+        facts.targets = targets(
+            references(&policy.spec),
+            namespace,
+            root_namespace,
+            &mut problems,
+        );
+        facts.for_waypoints = Some(waypoint::policy(&substitute).0);
+    }
     if may_be_lost(&facts.targets, policy.spec.selector.as_ref(), &damage) {
-        let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
-        facts.targets.push(Target::namespace(namespace));
+        facts.targets = vec![Target::namespace(namespace)];
         facts.for_waypoints = Some(waypoint::policy(&substitute).0);
         scope = match namespace == root_namespace {
             true => "in the whole mesh",
@@ -99,6 +111,14 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> R
     Read { facts, problems }
 }
 
+fn references(spec: &kinds::AuthorizationPolicySpec) -> targets::References<'_> {
+    (spec.target_ref.as_ref(), &spec.target_refs)
+}
+
+fn has_references(spec: &kinds::AuthorizationPolicySpec) -> bool {
+    spec.target_ref.is_some() || !spec.target_refs.is_empty()
+}
+
 /// Translates a policy whose action and scope are not in doubt. `remarks` are added to its problems and its status.
 fn translate_intact(
     policy: &kinds::AuthorizationPolicy,
@@ -106,14 +126,13 @@ fn translate_intact(
     remarks: &[Problem],
 ) -> Read<Policy> {
     let spec = &policy.spec;
-    let mut problems = structure_problems(spec);
+    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+    let mut problems = target_remarks(references(spec), namespace);
+    problems.extend(remarks::of(spec));
     problems.extend_from_slice(remarks);
     let remarks = (!problems.is_empty()).then(|| summary(&problems));
-    let targeted = spec.target_ref.is_some() || !spec.target_refs.is_empty();
-    if targeted && spec.selector.is_none() {
-        let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
-        let references = (spec.target_ref.as_ref(), spec.target_refs.as_slice());
-        let targets = targets(references, namespace, root_namespace, &mut problems);
+    if has_references(spec) && spec.selector.is_none() {
+        let targets = targets(references(spec), namespace, root_namespace, &mut problems);
         let (message, unread) = waypoint::policy(policy);
         let stricter = (!unread.is_empty()).then(|| {
             let fields: Vec<&str> = unread.iter().map(|one| one.field.as_str()).collect();
@@ -158,7 +177,6 @@ fn translate_intact(
         Some(kinds::Action::Deny) => wire::Action::Deny,
         _ => wire::Action::Allow,
     };
-    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
     let compiled = compile(&spec.rules, action, namespace);
     let acceptance = acceptance(action, &compiled, remarks);
     let authorization = wire::Authorization {
@@ -202,42 +220,6 @@ fn refusal(policy: &kinds::AuthorizationPolicy) -> Option<String> {
 
 fn is_true(text: Option<&str>) -> bool {
     matches!(text, Some("true" | "True" | "TRUE" | "t" | "T" | "1"))
-}
-
-/// What is wrong with a policy as a whole.
-fn structure_problems(spec: &kinds::AuthorizationPolicySpec) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    let mut report = |field: String, reason: &str| problems.push(Problem::new(field, reason));
-    let targets = [
-        spec.selector.is_some(),
-        spec.target_ref.is_some(),
-        !spec.target_refs.is_empty(),
-    ];
-    if targets.iter().filter(|set| **set).count() > 1 {
-        report(
-            "spec".into(),
-            "only one of selector, targetRef and targetRefs may be set; ztunnel goes by the selector",
-        );
-    }
-    match &spec.action {
-        Some(kinds::Action::Deny) if spec.rules.is_empty() => {
-            report(
-                "spec.rules".into(),
-                "is empty: a DENY policy without rules has no effect",
-            );
-        }
-        Some(kinds::Action::Custom) if spec.provider.is_none() => {
-            report("spec.provider".into(), "is needed by the CUSTOM action");
-        }
-        _ => {}
-    }
-    if spec.provider.is_some() && spec.action != Some(kinds::Action::Custom) {
-        report(
-            "spec.provider".into(),
-            "is for the CUSTOM action only; it is ignored",
-        );
-    }
-    problems
 }
 
 fn acceptance(action: wire::Action, compiled: &Compiled, remarks: Option<String>) -> Acceptance {

@@ -23,6 +23,7 @@ pub(super) fn read_typed<T: Resource>(
     found.extend(defects::unknown_keys(key.kind, ignored));
     if key.kind.is_security() {
         found.extend(defects::null_labels(node));
+        found.extend(defects::empty_values(key.kind, node));
     }
     if let Some(policy) = (&mut object as &mut dyn Any).downcast_mut() {
         defects::mark_empty_clauses(policy, node);

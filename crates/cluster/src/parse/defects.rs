@@ -51,6 +51,57 @@ pub(super) fn null_labels(object: &Node<'_>) -> Vec<Defect> {
     defects.collect()
 }
 
+/// Keys that are written without a value, as a template leaves them, and whose default is weaker than a value.
+pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
+    let Some(spec) = object.field("spec") else {
+        return Vec::new();
+    };
+    let mut places = Vec::new();
+    match kind {
+        Kind::AuthorizationPolicy => places.push(("spec".to_owned(), spec, "action")),
+        Kind::PeerAuthentication => {
+            places.push(("spec".to_owned(), spec, "portLevelMtls"));
+            let mtls = spec.field("mtls");
+            places.extend(mtls.map(|mtls| ("spec.mtls".to_owned(), mtls, "mode")));
+            if let Some(Value::Mapping(ports)) = spec.field("portLevelMtls").map(|node| &node.value)
+            {
+                for (port, mtls) in ports {
+                    places.push((format!("spec.portLevelMtls[{port}]"), mtls, "mode"));
+                }
+            }
+        }
+        _ => {
+            if let Some(Value::Sequence(rules)) = spec.field("jwtRules").map(|node| &node.value) {
+                for (index, rule) in rules.iter().enumerate() {
+                    places.push((format!("spec.jwtRules[{index}]"), rule, "issuer"));
+                }
+            }
+        }
+    }
+    places.retain(|(_, parent, key)| has_empty(parent, key));
+    let defects = places.into_iter().map(|(path, _, key)| Defect {
+        field: format!("{path}.{key}"),
+        reason: "has no value".to_owned(),
+        loss: Loss::Field {
+            key: key.to_owned(),
+            value: serde_json::Value::Null,
+        },
+    });
+    defects.collect()
+}
+
+fn has_empty(parent: &Node<'_>, key: &str) -> bool {
+    let Value::Mapping(entries) = &parent.value else {
+        return false;
+    };
+    let mut written = entries.iter().filter(|(name, _)| name == key);
+    written.any(|(_, node)| match &node.value {
+        Value::Text(text) => text.is_empty(),
+        Value::Mapping(entries) => entries.is_empty(),
+        _ => node.is_null(),
+    })
+}
+
 /// Gives each `from` or `to` that is written but empty one empty entry. An absent list matches every caller; an empty
 /// entry is invalid.
 pub(super) fn mark_empty_clauses(policy: &mut AuthorizationPolicy, object: &Node<'_>) {

@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Keys of a security resource that are misspelt or misplaced, and what they may have been meant to say.
+//! Misspelt or misplaced keys and invalid values of a security resource, and what they may have been meant to say.
 //!
 //! Each kind uses this to enforce a form that admits no caller whom the intended resource would deny.
 
-use cluster::kinds::{Defect, Loss, ObjectMeta, UnknownFields};
+use std::collections::BTreeSet;
+
+use cluster::kinds::{Defect, Loss, ObjectMeta, Selector, UnknownFields};
 use serde_json::Value;
 
 use crate::{facts::Problem, wellknown};
@@ -55,6 +57,7 @@ impl Damage {
                         || matters_in_metadata(metadata, key, value) =>
                 {
                     damage.add(problem, value);
+                    damage.may_hide_action |= key == "action" && value.is_null();
                 }
                 Loss::Field { .. } | Loss::Nothing => damage.harmless.push(problem),
             }
@@ -67,6 +70,28 @@ impl Damage {
         self.causes.push(problem);
         self.may_hide_scope |= value.is_object() || value.is_array();
         self.may_hide_action |= holds_action(value);
+    }
+
+    /// Adds a value that the admission policy refuses.
+    pub fn add_invalid(&mut self, field: impl Into<String>, reason: impl Into<String>) {
+        self.causes.push(Problem::new(field.into(), reason.into()));
+    }
+
+    /// Adds a selector's unknown keys and the labels that no workload can have.
+    pub fn add_selector(&mut self, selector: Option<&Selector>) {
+        let Some(selector) = selector else {
+            return;
+        };
+        self.add_unknown("spec.selector", &selector.unknown_fields);
+        for (key, value) in &selector.match_labels {
+            if let Some(fault) = label_fault(key, value) {
+                let field = format!("spec.selector.matchLabels[{key:?}]");
+                self.add_invalid(
+                    field,
+                    format!("{fault}, so the selector applies without it"),
+                );
+            }
+        }
     }
 
     /// Adds the unknown keys of the mapping at `path`.
@@ -104,8 +129,29 @@ impl Damage {
     pub fn report(&self, effect: &str, problems: &mut Vec<Problem>) -> String {
         let with_effect =
             |cause: &Problem| Problem::new(&cause.field, format!("{}; {effect}", cause.reason));
+        // What was said of such a field before does not state this effect.
+        let fields: BTreeSet<_> = self.causes.iter().map(|cause| &cause.field).collect();
+        problems.retain(|problem| !fields.contains(&problem.field));
         problems.extend(self.causes.iter().map(with_effect));
         format!("{}; {effect}", summary(&self.causes))
+    }
+}
+
+/// The selector without the labels that no workload can have. It covers at least the intended workloads.
+pub fn widened(selector: &Selector) -> Selector {
+    let mut selector = selector.clone();
+    let labels = &mut selector.match_labels;
+    labels.retain(|key, value| label_fault(key, value).is_none());
+    selector
+}
+
+fn label_fault(key: &str, value: &str) -> Option<&'static str> {
+    if key.contains('*') || value.contains('*') {
+        Some("holds a wildcard")
+    } else if key.is_empty() {
+        Some("has an empty name")
+    } else {
+        (value.len() > 63).then_some("is longer than 63 characters")
     }
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is enforced in place of an AuthorizationPolicy with a misspelt or misplaced key.
+//! What is enforced in place of an AuthorizationPolicy with a misspelt or misplaced key, or an invalid value.
 //!
 //! | the policy | is enforced as |
 //! |---|---|
@@ -12,9 +12,10 @@
 
 use cluster::kinds::{self, Action, UnknownFields};
 
+use super::targets::add_invalid_targets;
 use crate::facts::{
     Problem,
-    policy::damage::{Damage, RESOURCE_KEYS},
+    policy::damage::{Damage, RESOURCE_KEYS, widened},
 };
 
 /// Keys of an entry of `from`, `to` or `when`. Directly in a rule, they show that another rule has lost that entry.
@@ -25,8 +26,12 @@ pub(super) fn damage(policy: &kinds::AuthorizationPolicy) -> Damage {
     let spec = &policy.spec;
     let mut damage = Damage::new(&policy.metadata, &policy.defects);
     damage.add_unknown("spec", &spec.unknown_fields);
-    if let Some(selector) = &spec.selector {
-        damage.add_unknown("spec.selector", &selector.unknown_fields);
+    damage.add_selector(spec.selector.as_ref());
+    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+    add_invalid_targets(super::references(spec), namespace, &mut damage);
+    if spec.selector.is_some() && super::has_references(spec) {
+        let reason = "must not be set with targetRef or targetRefs, so both apply";
+        damage.add_invalid("spec.selector", reason);
     }
     if let Some(action) = action_among_labels(spec) {
         let field = "spec.selector.matchLabels.action";
@@ -36,7 +41,7 @@ pub(super) fn damage(policy: &kinds::AuthorizationPolicy) -> Damage {
     if let Some(provider) = &spec.provider {
         let fields = provider.as_object().into_iter().flatten();
         damage.add_unknown("spec.provider", fields.filter(|(key, _)| *key != "name"));
-        if spec.action.is_none() {
+        if spec.action != Some(Action::Custom) {
             let problem = Problem::new("spec.provider", "needs the CUSTOM action");
             damage.add(problem, &"CUSTOM".into());
         }
@@ -44,6 +49,11 @@ pub(super) fn damage(policy: &kinds::AuthorizationPolicy) -> Damage {
     if let Some(Action::Unknown(text)) = &spec.action {
         let reason = format!("{text:?} is none of ALLOW, DENY, AUDIT, CUSTOM");
         damage.add(Problem::new("spec.action", reason), &"DENY".into());
+    }
+    if let Some(action @ (Action::Deny | Action::Custom)) = &spec.action
+        && spec.rules.is_empty()
+    {
+        damage.add_invalid("spec.rules", format!("is required by the {action} action"));
     }
     for (index, rule) in spec.rules.iter().enumerate() {
         let path = format!("spec.rules[{index}]");
@@ -94,6 +104,7 @@ pub(super) fn substitute(
     {
         selector.match_labels.remove("action");
     }
+    spec.selector = spec.selector.as_ref().map(widened);
     let effect = match &spec.action {
         None | Some(Action::Unknown(_)) if damage.may_hide_action() => {
             spec.action = Some(Action::Deny);

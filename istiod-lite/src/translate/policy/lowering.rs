@@ -249,7 +249,8 @@ proptest! {
             "metadata": {"name": "p", "namespace": "ns"},
             "spec": {"action": action, "rules": rules},
         })).expect("a policy");
-        let Policy { authorization, acceptance, .. } = translate(&policy, "istio-system").facts;
+        let Policy { authorization, acceptance, invalid, .. } = translate(&policy, "istio-system").facts;
+        prop_assert_eq!(invalid.is_some(), denies && rules.is_empty());
         let authorization = authorization.expect("sent");
         // Whatever can't be read is held against whoever asks.
         let unread = if denies { Unread::Matches } else { Unread::MatchesNot };
@@ -264,7 +265,7 @@ proptest! {
             } else {
                 prop_assert!(!at_ztunnel || !as_written.contains(&false), "lets in what is not allowed");
             }
-            if acceptance == Acceptance::Accepted {
+            if acceptance == Acceptance::Accepted && invalid.is_none() {
                 prop_assert!(as_written.iter().all(|one| *one == at_ztunnel), "differs, and nobody is told");
             }
         }

@@ -53,16 +53,70 @@ pub(in crate::translate) fn may_be_lost(
     }
 }
 
+/// The `targetRef` and the `targetRefs` of a resource.
+pub(in crate::translate) type References<'r> = (
+    Option<&'r kinds::TargetReference>,
+    &'r [kinds::TargetReference],
+);
+
+/// The most `targetRefs` that the admission policy accepts.
+const MAX_TARGETS: usize = 16;
+
+fn with_fields(
+    (single, several): References<'_>,
+) -> impl Iterator<Item = (String, &kinds::TargetReference)> {
+    let single = single.map(|one| ("spec.targetRef".to_owned(), one));
+    let several = several.iter().enumerate();
+    let several = several.map(|(i, one)| (format!("spec.targetRefs[{i}]"), one));
+    single.into_iter().chain(several)
+}
+
+/// Adds the invalid references of a security resource to its damage.
+pub(in crate::translate) fn add_invalid_targets(
+    references: References<'_>,
+    namespace: &str,
+    damage: &mut Damage,
+) {
+    for (field, reference) in with_fields(references) {
+        // A GatewayClass is a valid reference in any namespace, although it has an effect only in the root namespace.
+        if let Err(reason) = target(reference, namespace, namespace).key {
+            damage.add_invalid(field, reason);
+        }
+    }
+}
+
+/// What the admission policy refuses in references whose meaning is clear.
+pub(in crate::translate) fn target_remarks(
+    references: References<'_>,
+    namespace: &str,
+) -> Vec<Problem> {
+    let mut remarks = Vec::new();
+    if references.0.is_some() && !references.1.is_empty() {
+        remarks.push(Problem::new(
+            "spec.targetRef",
+            "must not be set with targetRefs; both apply",
+        ));
+    }
+    if references.1.len() > MAX_TARGETS {
+        let reason = format!("has more than {MAX_TARGETS} entries; all apply");
+        remarks.push(Problem::new("spec.targetRefs", reason));
+    }
+    for (field, reference) in with_fields(references) {
+        if reference.namespace.as_deref() == Some(namespace) {
+            let reason = "must not be set; the reference applies";
+            remarks.push(Problem::new(format!("{field}.namespace"), reason));
+        }
+    }
+    remarks
+}
+
 /// Reads the references of a policy. One that means nothing is told; the others hold.
 pub(in crate::translate) fn targets(
-    (single, several): (Option<&kinds::TargetReference>, &[kinds::TargetReference]),
+    references: References<'_>,
     namespace: &str,
     root_namespace: &str,
     problems: &mut Vec<Problem>,
 ) -> Vec<Target> {
-    let single = single.map(|one| ("spec.targetRef".to_owned(), one));
-    let several = several.iter().enumerate();
-    let several = several.map(|(i, one)| (format!("spec.targetRefs[{i}]"), one));
     let read = |(field, reference): (String, &kinds::TargetReference)| {
         let target = target(reference, namespace, root_namespace);
         if let Err(reason) = &target.key {
@@ -70,7 +124,7 @@ pub(in crate::translate) fn targets(
         }
         target
     };
-    single.into_iter().chain(several).map(read).collect()
+    with_fields(references).map(read).collect()
 }
 
 fn target(reference: &kinds::TargetReference, namespace: &str, root_namespace: &str) -> Target {
