@@ -304,7 +304,10 @@ async fn files_that_are_too_large_or_no_files_are_refused() {
         .set_len((64 << 20) + 1)
         .unwrap();
     cluster
-        .until(|cluster| cluster.problems() == ["large.yaml: larger than 64 MiB"])
+        .until(|cluster| {
+            cluster.problems()
+                == ["large.yaml: larger than 64 MiB; the file has no earlier valid form"]
+        })
         .await;
     fs::remove_file(cluster.path("large.yaml")).unwrap();
     cluster.until(|cluster| cluster.problems().is_empty()).await;

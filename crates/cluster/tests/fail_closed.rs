@@ -2,6 +2,8 @@
 //! A directory source never loses a security resource silently: not to its status or metadata, to a broken file, to a
 //! restart or to the alias limit.
 
+#![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -156,6 +158,16 @@ async fn of_two_definitions_the_same_one_is_in_force_after_a_restart() {
         fs::write(folder.path("manifests/z.yaml"), POLICY).unwrap();
         assert_eq!(objects(&folder.start().await), second);
     }
+}
+
+#[tokio::test]
+async fn the_error_of_an_unreadable_file_says_whether_an_earlier_form_is_in_force() {
+    let folder = Folder::new();
+    let reason = &folder.start_with("{{{").await.problems[0].reason;
+    assert!(reason.ends_with("has no earlier valid form"), "{reason}");
+    folder.start_with(POLICY).await;
+    let reason = &folder.start_with("{{{").await.problems[0].reason;
+    assert!(reason.ends_with("objects stay in force"), "{reason}");
 }
 
 #[tokio::test]

@@ -123,6 +123,12 @@ impl File {
                 Kept::All
             }
         };
+        if matches!(kept, Kept::All) {
+            reading.report.add_effect(match old.last_valid().next() {
+                Some(_) => "the file's earlier objects stay in force",
+                None => "the file has no earlier valid form",
+            });
+        }
         let broken = !matches!(&kept, Kept::These(keys) if keys.is_empty());
         let kept: Vec<(&Arc<ObjectKey>, &Definition)> = match &kept {
             Kept::All => old.definitions().collect(),
@@ -326,6 +332,15 @@ impl Report<'_> {
             });
         } else {
             self.left_out += 1;
+        }
+    }
+
+    /// Adds the effect to each error that names no object.
+    fn add_effect(&mut self, effect: &str) {
+        for problem in &mut self.problems {
+            if problem.severity == Severity::Error && problem.object.is_none() {
+                problem.reason = format!("{}; {effect}", problem.reason);
+            }
         }
     }
 

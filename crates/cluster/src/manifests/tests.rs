@@ -159,11 +159,17 @@ fn a_file_that_cannot_be_read_keeps_everything() {
     check
         .manifests
         .read(Path::new("x.yaml"), Err("permission denied".to_owned()));
-    assert_eq!(check.batch(), ["!x.yaml: permission denied"]);
+    assert_eq!(
+        check.batch(),
+        ["!x.yaml: permission denied; the file's earlier objects stay in force"]
+    );
     check
         .manifests
         .read(Path::new("x.yaml"), Ok(b"a: 1\nb: \xff".to_vec()));
-    assert_eq!(check.batch(), ["!x.yaml: not valid UTF-8 in line 2"]);
+    assert_eq!(
+        check.batch(),
+        ["!x.yaml: not valid UTF-8 in line 2; the file's earlier objects stay in force"]
+    );
     check.read("x.yaml", &pod("a", "1"));
     assert_eq!(check.batch(), Vec::<String>::new());
     check
