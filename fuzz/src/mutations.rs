@@ -36,7 +36,7 @@ fn values(document: &str) -> impl Iterator<Item = std::ops::Range<usize>> {
 
 #[test]
 fn proxies_accept_whatever_is_translated() {
-    let all = std::env::var("MUTATIONS").is_ok_and(|value| value == "all");
+    let all = std::env::vars().any(|(name, value)| name == "MUTATIONS" && value == "all");
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../istiod-lite/tests/translate");
     let (mut translated, mut rejected) = (0, 0);
     for entry in std::fs::read_dir(examples).unwrap() {

@@ -5,6 +5,8 @@
 //! forms pass through the parser and the control plane to the evaluators of ztunnel and the waypoint. The same holds for
 //! the values that the admission policy refuses.
 
+#![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
+
 use std::net::IpAddr;
 
 use cluster::{Event, Kind, Object};

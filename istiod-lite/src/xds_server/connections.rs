@@ -95,7 +95,11 @@ impl Connections {
     /// Waits until the rejections of any stream change, and returns those of all streams.
     pub async fn changed_rejections(&self) -> Rejections {
         self.rejections_changed.notified().await;
-        self.rejections.lock().values().cloned().flatten().collect()
+        self.rejections
+            .lock()
+            .values()
+            .flat_map(Rejections::clone)
+            .collect()
     }
 
     /// Enters a stream.

@@ -21,7 +21,7 @@ pub fn declared_address(route: &Route) -> Option<SocketAddr> {
     declared(route).map(|(address, ..)| address)
 }
 
-fn declared(route: &Route) -> Option<(SocketAddr, &Arc<Workload>, &Option<Arc<Service>>)> {
+fn declared(route: &Route) -> Option<(SocketAddr, &Workload, Option<&Arc<Service>>)> {
     match route {
         Route::Direct {
             destination: address,
@@ -33,7 +33,7 @@ fn declared(route: &Route) -> Option<(SocketAddr, &Arc<Workload>, &Option<Arc<Se
             workload,
             service,
             ..
-        } if workload.is_declared() => Some((canonical(*address), workload, service)),
+        } if workload.is_declared() => Some((canonical(*address), workload, service.as_ref())),
         _ => None,
     }
 }
@@ -49,7 +49,7 @@ pub fn follow(
     while let Some((destination, endpoint, service)) = declared(&route)
         && let Some(owner) = store.assigned(connection.network, destination.ip())
     {
-        let (uid, meant) = (endpoint.uid.clone(), service.clone());
+        let (uid, meant) = (endpoint.uid.clone(), service.cloned());
         steps += 1;
         if steps > MAX_STEPS {
             return Route::Refused {
