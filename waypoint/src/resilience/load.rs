@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! How long endpoints take to answer, and since when they have been there.
 //!
-//! In: a service's endpoints when they change, the time of each answer on whichever thread. Out: what is expected of each:
-//! the peak of late, which fades. A slow answer counts at once and in full, a quick one only as time passes, so that an endpoint that
-//! stalls is left before its clients have noticed by average.
+//! In: a service's endpoints when they change, the time of each answer on whichever thread. Out: the cost of one more
+//! request to each.
+//!
+//! An endpoint counts as slow after two slow responses in a row, so one slow request or a cold start changes nothing. The
+//! estimate decays with time, whether or not the endpoint is used, so every endpoint is tried again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,17 +14,20 @@ use std::time::{Duration, Instant};
 
 use mesh::Endpoint;
 
-/// After which time a peak counts by a third.
-const FADES: Duration = Duration::from_secs(10);
+/// An estimate decays to nothing in this multiple of itself. Trying a slow endpoint again then takes about a tenth of
+/// one client's time.
+const LIFETIME_FACTOR: u64 = 10;
+const MAX_LIFETIME: Duration = Duration::from_secs(30);
 
-/// What a request to an endpoint costs that has some already, and has answered none yet: nobody knows, so the others go
-/// first.
-const UNKNOWN: u64 = 1_000_000;
+/// Endpoints that respond faster than this are equally good, and the one with fewer requests is chosen.
+const MIN_MICROS: u64 = 5000;
 
 /// The endpoints of one service, as they were when they last changed; what is seen of each goes on changing.
 #[derive(Debug, Default)]
 pub struct Loads {
     known: HashMap<Endpoint, Arc<Load>>,
+    /// The latest estimate of any endpoint, in microseconds.
+    typical: Arc<AtomicU64>,
 }
 
 /// What is seen of an endpoint.
@@ -37,65 +42,53 @@ pub struct Load {
     pub errs: AtomicBool,
 }
 
-/// A peak that fades. In one word, so that whoever reads it sees both of its halves as of one moment: seconds as bits of a
-/// float, and milliseconds since its first moment, which come round after 49 days.
+/// An estimate of an endpoint's response time. Concurrent updates may lose a sample.
 #[derive(Debug)]
-pub struct Latency {
+struct Latency {
     first: Instant,
+    /// The last response's microseconds.
+    previous: AtomicU32,
+    /// The estimate's microseconds in the upper half. In the lower, when it was made: milliseconds since `first`, which
+    /// wrap after 49 days.
     word: AtomicU64,
 }
 
-/// Nothing was answered yet: no number of seconds.
-const NONE: u64 = u64::MAX;
-
 impl Latency {
-    /// Before a first answer.
-    pub fn new(now: Instant) -> Self {
+    fn new(now: Instant) -> Self {
         Self {
             first: now,
-            word: AtomicU64::new(NONE),
+            previous: AtomicU32::new(0),
+            word: AtomicU64::new(0),
         }
     }
 
-    /// After one more.
-    pub fn observe(&self, answered: Duration, now: Instant) {
-        let sample = answered.as_secs_f32();
-        let now = now.saturating_duration_since(self.first).as_millis() as u32;
-        let next = |word: u64| {
-            if word == NONE {
-                return Some(join(sample, now));
-            }
-            let (seconds, at) = split(word);
-            // A clock that is read out of order.
-            let elapsed = now.wrapping_sub(at);
-            let elapsed = if elapsed > u32::MAX / 2 { 0 } else { elapsed };
-            let now = at.wrapping_add(elapsed);
-            if sample > seconds {
-                return Some(join(sample, now));
-            }
-            // Within one millisecond nothing fades.
-            let kept = (-f64::from(elapsed) / FADES.as_millis() as f64).exp() as f32;
-            (elapsed > 0).then(|| join(seconds * kept + sample * (1.0 - kept), now))
-        };
-        // What says nothing new changes nothing.
-        let _ = self
-            .word
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+    fn millis(&self, now: Instant) -> u32 {
+        now.saturating_duration_since(self.first).as_millis() as u32
     }
 
-    /// What the next answer is expected to take; none: nobody knows.
-    pub fn expected(&self) -> Option<Duration> {
+    /// Adds a response, and returns the new estimate. A rise counts in full; a fall is averaged.
+    fn observe(&self, took: Duration, now: Instant) -> u64 {
+        let sample = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
+        let sample = u64::from(sample.min(self.previous.swap(sample, Ordering::Relaxed)));
+        let estimate = sample.max(sample.midpoint(self.expected(sample, now)));
+        let word = estimate << 32 | u64::from(self.millis(now));
+        self.word.store(word, Ordering::Relaxed);
+        estimate
+    }
+
+    /// The estimate in microseconds, which moves to `baseline` as it ages.
+    fn expected(&self, baseline: u64, now: Instant) -> u64 {
         let word = self.word.load(Ordering::Relaxed);
-        (word != NONE).then(|| Duration::from_secs_f32(split(word).0))
+        let estimate = word >> 32;
+        // Another thread may have read the clock later.
+        let age = self.millis(now).wrapping_sub(word as u32).cast_signed();
+        let age = u64::try_from(age).unwrap_or(0) * 1000;
+        let lifetime = (estimate * LIFETIME_FACTOR).min(MAX_LIFETIME.as_micros() as u64);
+        match lifetime.checked_sub(age) {
+            Some(left @ 1..) => (estimate * left + baseline * age) / lifetime,
+            _ => baseline,
+        }
     }
-}
-
-fn join(seconds: f32, at: u32) -> u64 {
-    u64::from(seconds.to_bits()) << 32 | u64::from(at)
-}
-
-fn split(word: u64) -> (f32, u32) {
-    (f32::from_bits((word >> 32) as u32), word as u32)
 }
 
 impl Loads {
@@ -121,6 +114,7 @@ impl Loads {
         });
         Self {
             known: settled.collect(),
+            typical: Arc::clone(&self.typical),
         }
     }
 
@@ -132,7 +126,11 @@ impl Loads {
     /// An endpoint answered after this time. Of one that is gone it says nothing.
     pub fn answered(&self, endpoint: &Endpoint, after: Duration, now: Instant) {
         if let Some(load) = self.of(endpoint) {
-            load.latency.observe(after, now);
+            let estimate = load.latency.observe(after, now).max(MIN_MICROS);
+            // Mostly unchanged, and then no other thread's cache is disturbed.
+            if self.typical.load(Ordering::Relaxed) != estimate {
+                self.typical.store(estimate, Ordering::Relaxed);
+            }
         }
     }
 
@@ -154,18 +152,18 @@ impl Loads {
     }
 
     /// What one more request to it costs: expected microseconds times requests.
-    pub fn cost(&self, endpoint: &Endpoint) -> u64 {
-        let carried = self.carried(endpoint);
-        let requests = u64::from(carried) + 1;
-        match self.of(endpoint).and_then(|load| load.latency.expected()) {
-            Some(expected) => {
-                let micros = u64::try_from(expected.as_micros()).unwrap_or(u64::MAX);
-                micros.max(1).saturating_mul(requests)
-            }
-            // One request finds out.
-            None if carried == 0 => 0,
-            None => UNKNOWN.saturating_mul(requests),
-        }
+    pub fn cost(&self, endpoint: &Endpoint, now: Instant) -> u64 {
+        let Some(load) = self.of(endpoint) else {
+            return MIN_MICROS;
+        };
+        let carried = u64::from(load.carried.load(Ordering::Relaxed));
+        // An endpoint that has requests and has not responded for long may have stalled, so it gets no advantage.
+        let baseline = match carried {
+            0 => 0,
+            _ => self.typical.load(Ordering::Relaxed),
+        };
+        let expected = load.latency.expected(baseline, now).max(MIN_MICROS);
+        expected.saturating_mul(carried + 1)
     }
 }
 
@@ -202,57 +200,20 @@ mod tests {
     }
 
     #[test]
-    fn peaks_count_at_once_and_fade() {
-        let start = Instant::now();
-        let latency = Latency::new(start);
-        assert_eq!(latency.expected(), None);
-        let expected = || latency.expected().unwrap();
-        latency.observe(milliseconds(10), start);
-        latency.observe(milliseconds(500), start + milliseconds(1));
-        assert_eq!(expected(), milliseconds(500));
-        // Many quick answers at the same moment change nothing; time does.
-        for _ in 0..100 {
-            latency.observe(milliseconds(10), start + milliseconds(1));
-        }
-        assert_eq!(expected(), milliseconds(500));
-        latency.observe(milliseconds(10), start + FADES);
-        assert!((150..250).contains(&expected().as_millis()), "{latency:?}");
-        latency.observe(milliseconds(10), start + 10 * FADES);
-        let late = expected();
-        assert!((9..11).contains(&late.as_millis()), "{latency:?}");
-        // A clock that is read out of order.
-        latency.observe(milliseconds(5), start);
-        assert_eq!(expected(), late);
-    }
-
-    /// Answers that come faster than the clock's step fade a peak as well.
-    #[test]
-    fn peaks_fade_under_load() {
-        let start = Instant::now();
-        let latency = Latency::new(start);
-        latency.observe(milliseconds(500), start);
-        for tenth in 1..=100_000 {
-            latency.observe(milliseconds(1), start + tenth * Duration::from_micros(100));
-        }
-        let expected = latency.expected().unwrap().as_millis();
-        assert!((180..190).contains(&expected), "{expected}");
-    }
-
-    #[test]
-    fn costs_grow_with_requests_and_time() {
+    fn costs_grow_with_requests_and_latency_and_decay_with_time() {
         let now = Instant::now();
-        let loads = settle(&Loads::default(), &["slow", "quick", "new"], now);
+        let loads = settle(&Loads::default(), &["slow", "quick"], now);
+        let cost = |name, after| loads.cost(&at(name), now + milliseconds(after));
         loads.answered(&at("slow"), milliseconds(100), now);
+        assert_eq!(cost("slow", 0), MIN_MICROS);
+        loads.answered(&at("slow"), milliseconds(100), now);
+        let decaying = [0, 500, 1000].map(|after| cost("slow", after));
+        assert_eq!(decaying, [100_000, 50_000, MIN_MICROS]);
         loads.answered(&at("quick"), milliseconds(1), now);
-        assert_eq!(loads.cost(&at("slow")), 100_000);
         carry(&loads, "quick", 9);
-        assert_eq!(loads.cost(&at("quick")), 10_000);
-        assert_eq!(loads.cost(&at("new")), 0);
-        carry(&loads, "new", 1);
-        carry(&loads, "slow", 1);
-        assert!(loads.cost(&at("new")) > loads.cost(&at("slow")));
+        assert_eq!(cost("quick", 0), 10 * MIN_MICROS);
         carry(&loads, "quick", u32::MAX);
-        assert_eq!(loads.cost(&at("quick")), 1000 * (1 << 32));
+        assert_eq!(cost("quick", 0), MIN_MICROS << 32);
     }
 
     #[test]
@@ -261,14 +222,16 @@ mod tests {
         let later = start + milliseconds(50);
         let loads = settle(&Loads::default(), &["a", "b"], start);
         assert_eq!(loads.age(&at("a"), later), None);
+        loads.answered(&at("a"), milliseconds(8), start);
         loads.answered(&at("a"), milliseconds(7), start);
         let settled = settle(&loads, &["a", "c"], start);
         assert_eq!(settled.age(&at("c"), later), Some(milliseconds(50)));
         assert_eq!(settled.age(&at("a"), later), None);
-        assert_eq!(settled.cost(&at("a")), 7000);
+        assert_eq!(settled.cost(&at("a"), start), 7000);
         // Who still looks at what was known before sees the same endpoint.
         loads.answered(&at("a"), milliseconds(8), start);
-        assert_eq!(settled.cost(&at("a")), 8000);
+        loads.answered(&at("a"), milliseconds(8), start);
+        assert_eq!(settled.cost(&at("a"), start), 8000);
         settled.answered(&at("b"), milliseconds(7), later);
         assert_eq!(settled.count(), 2);
     }

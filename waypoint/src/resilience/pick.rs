@@ -187,7 +187,8 @@ fn choose<'s>(
             balance::draw(candidates, weight, load, rng)
         }
         Strategy::PeakEwma => {
-            let load = |candidate: &Candidate<'_>| loads.cost(&balance::endpoint(candidate));
+            let load =
+                |candidate: &Candidate<'_>| loads.cost(&balance::endpoint(candidate), seen.now);
             balance::draw(candidates, weight, load, rng)
         }
         Strategy::RoundRobin(turn) => {

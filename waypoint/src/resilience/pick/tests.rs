@@ -331,10 +331,10 @@ fn the_less_busy_of_two_is_taken() {
 #[test]
 fn the_quicker_of_two_is_taken() {
     let mesh = mesh(&["a", "b"]);
-    mesh.loads
-        .answered(&at("a"), Duration::from_millis(200), mesh.now);
-    mesh.loads
-        .answered(&at("b"), Duration::from_millis(10), mesh.now);
+    for (name, millis) in [("a", 200), ("a", 200), ("b", 10), ("b", 10)] {
+        let took = Duration::from_millis(millis);
+        mesh.loads.answered(&at(name), took, mesh.now);
+    }
     assert_eq!(mesh.names(Strategy::PeakEwma), "b");
     // Until it has so much that the slow one answers sooner.
     mesh.carry("b", 30);
@@ -437,4 +437,70 @@ fn what_left_none_is_named() {
         none.pick(None, Strategy::PeakEwma, &mut rng),
         Err(NoEndpoint::Empty)
     );
+}
+
+/// Runs clients against endpoints `a` and `b` for a simulated minute. `millis` gives a response time from the endpoint,
+/// the number of its earlier requests and the second. Returns `a`'s percentage of the requests in each ten seconds.
+fn shares_over_time(clients: usize, millis: impl Fn(&str, u32, u64) -> u64) -> [u32; 6] {
+    let mut mesh = mesh(&["a", "b"]);
+    let (start, rng) = (mesh.now, &mut StdRng::seed_from_u64(1));
+    let mut requests = [[0_u32; 2]; 6];
+    let mut pending: Vec<(Instant, &str, Duration)> = Vec::new();
+    loop {
+        let second = (mesh.now - start).as_secs();
+        if second >= 60 {
+            return requests.map(|[a, b]| 100 * a / (a + b).max(1));
+        }
+        while pending.len() < clients {
+            let picked = mesh.pick(None, Strategy::PeakEwma, rng).unwrap();
+            let index = usize::from(&*picked == "b");
+            let name = ["a", "b"][index];
+            let earlier = requests.iter().map(|period| period[index]).sum();
+            requests[second as usize / 10][index] += 1;
+            let took = Duration::from_millis(millis(name, earlier, second));
+            pending.push((mesh.now + took, name, took));
+            mesh.loads
+                .of(&at(name))
+                .unwrap()
+                .counter()
+                .fetch_add(1, Ordering::Relaxed);
+        }
+        pending.sort_unstable();
+        let (now, name, took) = pending.remove(0);
+        mesh.now = now;
+        mesh.loads
+            .of(&at(name))
+            .unwrap()
+            .counter()
+            .fetch_sub(1, Ordering::Relaxed);
+        mesh.loads.answered(&at(name), took, now);
+    }
+}
+
+#[test]
+fn a_slow_response_a_cold_start_or_a_small_difference_starves_no_endpoint() {
+    for clients in [1, 4, 16] {
+        for slow_request in [0, 50] {
+            let shares = shares_over_time(clients, |name, earlier, _| match name {
+                "a" if earlier == slow_request => 2000,
+                "a" => 22,
+                _ => 20,
+            });
+            let is_fair = shares.iter().all(|share| (30..=70).contains(share));
+            assert!(is_fair, "{clients} clients: {shares:?}");
+        }
+    }
+}
+
+#[test]
+fn a_slow_endpoint_is_avoided_until_it_has_recovered() {
+    for clients in [1, 4, 16] {
+        let shares = shares_over_time(clients, |name, _, second| match name {
+            "a" if second < 30 => 500,
+            _ => 10,
+        });
+        let is_avoided = shares[..3].iter().all(|share| *share < 5);
+        let is_back = shares[4..].iter().all(|share| (40..=60).contains(share));
+        assert!(is_avoided && is_back, "{clients} clients: {shares:?}");
+    }
 }
