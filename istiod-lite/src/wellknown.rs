@@ -73,6 +73,9 @@ pub const MESH_CONFIG: &str = "istio";
 pub const MESH_KEY: &str = "mesh";
 /// Annotation of a Gateway: `true` has its waypoints say in each answer which rule of which policy has decided.
 pub const EXPLAIN_POLICIES: &str = "culvert.io/explain-policies";
+
+/// On a waypoint's Gateway: the service accounts whose `X-Forwarded-For` it believes, as `namespace/name` with commas between.
+pub const TRUSTED_GATEWAYS: &str = "culvert.io/trusted-gateways";
 /// Annotation of an HTTPRoute, GRPCRoute or VirtualService: how many requests it takes. Ours: Istio has no such word.
 pub const RATE_LIMIT: &str = "culvert.io/rate-limit";
 /// Annotation of an AuthorizationPolicy: log only.

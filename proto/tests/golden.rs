@@ -758,6 +758,7 @@ fn waypoint_settings_and_policies() {
             }],
             path_normalization: waypoint::PathNormalization::MergeSlashes.into(),
             trusted_hops: 3,
+            trusted_gateways: vec![],
             trust_domains: vec![text("t")],
             authorizers: vec![waypoint::Authorizer {
                 name: text("a"),
@@ -767,6 +768,7 @@ fn waypoint_settings_and_policies() {
             explain: true,
             telemetry: None,
             token_rules: vec![waypoint::TokenRule {
+                inline_keys: false,
                 of: text("o"),
                 issuer: text("i"),
                 audiences: vec![text("a")],

@@ -215,7 +215,8 @@ impl Rules {
     }
 
     fn remote_ip(&self, facts: &Facts, headers: &HeaderMap) -> IpAddr {
-        authz::remote_ip(facts.source_ip, headers, self.settings.trusted_hops)
+        let hops = self.settings.hops_trusted_from(&facts.identity);
+        authz::remote_ip(facts.source_ip, headers, hops)
     }
 
     /// Who has to be asked first, and the rules that say so.

@@ -13,13 +13,14 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Empty, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Sleep, sleep};
 
 use crate::exchange::Exchange;
 use crate::failure::Failure;
 use crate::hygiene;
 use crate::messages::{Messages, Received};
 use crate::pool::Lease;
+use crate::timer::{Timer, Upload};
 
 /// What bodies here fail with.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -69,6 +70,7 @@ pub struct Upward {
     ahead: Option<Ahead>,
     /// Names that the client may not use in trailers.
     verified: Vec<HeaderName>,
+    upload: Option<Arc<Upload>>,
 }
 
 struct Ahead {
@@ -87,7 +89,14 @@ impl Upward {
             copies: Vec::new(),
             ahead: None,
             verified: Vec::new(),
+            upload: None,
         }
+    }
+
+    /// Reports from here on when the client is sending.
+    pub fn track_upload(&mut self) -> Arc<Upload> {
+        let upload = Upload::new(std::time::Instant::now());
+        Arc::clone(self.upload.insert(Arc::new(upload)))
     }
 
     /// Drops trailers with these names, which are those of headers from a token or an authorizer.
@@ -164,13 +173,10 @@ impl Upward {
     }
 
     /// Holds the body back until whoever has the sender says so, or a second has passed.
-    pub fn awaiting(self) -> (Self, oneshot::Sender<()>) {
+    pub fn awaiting(&mut self) -> oneshot::Sender<()> {
         let (go, awaited) = oneshot::channel();
-        let body = Self {
-            awaited: Some((awaited, Box::pin(sleep(GO_AHEAD)))),
-            ..self
-        };
-        (body, go)
+        self.awaited = Some((awaited, Box::pin(sleep(GO_AHEAD))));
+        go
     }
 }
 
@@ -190,7 +196,11 @@ impl Body for Upward {
             }
             this.awaited = None;
         }
-        let mut frame = ready!(this.poll_next(cx));
+        let polled = this.poll_next(cx);
+        if let Some(upload) = &this.upload {
+            upload.note(&polled);
+        }
+        let mut frame = ready!(polled);
         if let Some(Ok(frame)) = &mut frame
             && let Some(trailers) = frame.trailers_mut()
         {
@@ -227,6 +237,15 @@ impl Body for Upward {
         }
         hint.set_lower(rest.lower() + ahead);
         hint
+    }
+}
+
+impl Drop for Upward {
+    fn drop(&mut self) {
+        // Nothing waits for the client any more, so the timeouts run.
+        if let Some(upload) = self.upload.as_ref().filter(|_| !self.is_over()) {
+            upload.note(&Poll::Ready(()));
+        }
     }
 }
 
@@ -280,7 +299,7 @@ pub struct Downward {
     exchange: Option<Box<Exchange>>,
     /// The connection to the endpoint, for the next request once this one's answer was read.
     lease: Option<Lease>,
-    deadline: Option<Pin<Box<Sleep>>>,
+    deadline: Option<Box<Timer>>,
 }
 
 impl Downward {
@@ -288,13 +307,13 @@ impl Downward {
         inner: AnyBody,
         exchange: Box<Exchange>,
         lease: Option<Lease>,
-        deadline: Option<Instant>,
+        deadline: Option<Box<Timer>>,
     ) -> Self {
         let mut body = Self {
             inner,
             exchange: Some(exchange),
             lease,
-            deadline: deadline.map(|at| Box::pin(sleep_until(at))),
+            deadline,
         };
         if body.inner.is_end_stream() {
             body.end(Ok(()));
@@ -332,7 +351,7 @@ impl Body for Downward {
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let this = self.get_mut();
         if let Some(deadline) = &mut this.deadline
-            && deadline.as_mut().poll(cx).is_ready()
+            && Pin::new(deadline).poll(cx).is_ready()
         {
             this.end(Err(Failure::Timeout));
             return Poll::Ready(Some(Err(Failure::Timeout.into())));

@@ -86,6 +86,28 @@ pub struct Limits {
     pub requests_per_endpoint: usize,
     /// To endpoints, of HTTP/1.
     pub idle_connections: usize,
+    /// Requests on one HTTP/2 connection of a client.
+    pub streams: u32,
+    /// Of one request's body, kept for retries.
+    pub retry_body_bytes: usize,
+    pub headers: HeaderLimits,
+}
+
+/// Limits on the headers of one request or response.
+#[derive(Debug, Clone, Copy)]
+pub struct HeaderLimits {
+    pub bytes: u32,
+    /// Of HTTP/1.
+    pub count: usize,
+}
+
+impl Default for HeaderLimits {
+    fn default() -> Self {
+        Self {
+            bytes: 60 << 10,
+            count: 100,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -112,6 +134,12 @@ impl Config {
             connections: some(&mut reader, "MAX_CONNECTIONS", 10_000_000),
             requests_per_endpoint: some(&mut reader, "MAX_REQUESTS_PER_ENDPOINT", 1_000_000),
             idle_connections: some(&mut reader, "MAX_IDLE_CONNECTIONS", 1_000_000),
+            streams: reader.number_within("HTTP2_MAX_CONCURRENT_STREAMS", 1..=1_000_000),
+            retry_body_bytes: some(&mut reader, "MAX_RETRY_BODY_BYTES", 64 << 20),
+            headers: HeaderLimits {
+                bytes: reader.number_within("MAX_HEADER_BYTES", 8 << 10..=8 << 20),
+                count: some(&mut reader, "MAX_HEADER_COUNT", 10_000),
+            },
         };
         let drain_deadline = drain_deadline(&mut reader);
         let drain_idle_timeout = reader.duration("DRAIN_IDLE_TIMEOUT");

@@ -36,6 +36,9 @@ const SILENCE: Duration = Duration::from_millis(500);
 /// How long a client may say something after no endpoint could be reached, to be told so in its own words.
 const LAST_WORDS: Duration = Duration::from_millis(500);
 
+/// How long a client may pause within what could be an HTTP method, before its bytes count as another protocol's greeting.
+const GREETING_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Destinations that are remembered.
 const REMEMBERED: usize = 4096;
 
@@ -181,9 +184,9 @@ async fn listen(
     let mut connecting = pin!(connecting);
     let stop = conversation.tracked.stop();
     let mut upstream: Option<Box<Upstream>> = None;
-    let mut client_ended = false;
+    let mut is_complete = false;
     loop {
-        let spoken = match client_ended {
+        let spoken = match is_complete {
             true => Spoken::Other,
             false => detect::anything(near),
         };
@@ -196,14 +199,17 @@ async fn listen(
             (_, before) => upstream = before,
         }
         let listens = spoken == Spoken::Unclear;
+        // Where only requests are allowed, there is nothing to gain from giving up on HTTP.
+        let may_be_greeting = listens && !is_forbidden && detect::may_be_greeting(near);
         tokio::select! {
             biased;
             reason = stop.stopped() => return Found::Failed(Failure::PolicyChanged(reason)),
             read = client.read_buf(near), if listens => match read {
-                Ok(0) => client_ended = true,
+                Ok(0) => is_complete = true,
                 Ok(_) => {}
                 Err(error) => return Found::Failed(Failure::ClientGone(error.to_string().into())),
             },
+            () = sleep(GREETING_TIMEOUT), if may_be_greeting => is_complete = true,
             connected = &mut connecting, if upstream.is_none() => match connected {
                 Ok(connected) => upstream = Some(Box::new(connected)),
                 Err(failure) => return last_words(client, near, failure).await,

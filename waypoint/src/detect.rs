@@ -38,6 +38,14 @@ pub fn http(first: &[u8]) -> Spoken {
     }
 }
 
+/// Whether bytes that are [`Spoken::Unclear`] may be a whole message of another protocol: no request target has begun.
+pub fn may_be_greeting(first: &[u8]) -> bool {
+    let mut words = first.split(|byte| *byte == b' ');
+    let target = words.nth(1).unwrap_or_default();
+    let starts: [&[u8]; 3] = [b"/", b"*", b"http://"];
+    !first.is_empty() && !starts.iter().any(|start| target.starts_with(start))
+}
+
 fn begins_as_http2(first: &[u8]) -> Spoken {
     let common = first.len().min(PREFACE.len());
     if first[..common] != PREFACE[..common] {

@@ -68,29 +68,38 @@ impl Framing {
     /// The next bytes; says what each head is that ends among them.
     pub fn read(&mut self, mut bytes: &[u8], mut verdict: impl FnMut(Verdict)) {
         while !bytes.is_empty() {
-            let taken = match self.state {
-                State::Head => self.head(bytes, &mut verdict),
-                State::Body(left) => {
-                    let taken = within(left, bytes);
-                    self.state = match left - taken as u64 {
-                        0 => State::Head,
-                        left => State::Body(left),
-                    };
-                    taken
-                }
-                State::Chunk(left) => {
-                    let taken = within(left, bytes);
-                    self.state = match left - taken as u64 {
-                        0 => State::ChunkSize,
-                        left => State::Chunk(left),
-                    };
-                    taken
-                }
-                State::ChunkSize | State::Trailers(_) => self.line(bytes),
-                State::Lost => return,
-            };
-            bytes = &bytes[taken..];
+            bytes = &bytes[self.step(bytes, &mut verdict)..];
         }
+    }
+
+    /// Reads at most to the end of the current head, body, chunk or line. Returns how many bytes that were.
+    pub fn step(&mut self, bytes: &[u8], mut verdict: impl FnMut(Verdict)) -> usize {
+        match self.state {
+            State::Head => self.head(bytes, &mut verdict),
+            State::Body(left) => {
+                let taken = within(left, bytes);
+                self.state = match left - taken as u64 {
+                    0 => State::Head,
+                    left => State::Body(left),
+                };
+                taken
+            }
+            State::Chunk(left) => {
+                let taken = within(left, bytes);
+                self.state = match left - taken as u64 {
+                    0 => State::ChunkSize,
+                    left => State::Chunk(left),
+                };
+                taken
+            }
+            State::ChunkSize | State::Trailers(_) => self.line(bytes),
+            State::Lost => bytes.len(),
+        }
+    }
+
+    /// Whether the next byte belongs to a head.
+    pub fn is_in_head(&self) -> bool {
+        self.state == State::Head
     }
 
     /// Whether all that has come belongs to requests that are whole.

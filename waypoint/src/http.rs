@@ -4,6 +4,7 @@
 //! A drain lets the requests that are under way end and takes no further ones, but for a last one of each HTTP/1 client; a
 //! policy that no longer allows the connection cuts it.
 
+mod escape;
 mod wire;
 
 use std::convert::Infallible;
@@ -12,6 +13,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, ready};
 use std::time::Duration;
@@ -23,6 +25,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -37,15 +40,11 @@ use crate::request;
 use crate::upstream::Version;
 use crate::waypoint::Waypoint;
 
-/// Bytes of a request's headers.
-pub const MAX_HEADERS: usize = 60 * 1024;
-
-/// Requests that an HTTP/2 client may have under way on one connection.
-const MAX_STREAMS: u32 = 256;
-
-/// Bytes that may be on their way on one stream, and on one connection.
+/// Bytes that may be on their way on one stream.
 const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 4 << 20;
+
+/// The largest window that HTTP/2 allows (RFC 9113 §6.9.1).
+const MAX_WINDOW: u32 = (1 << 31) - 1;
 
 /// How long an HTTP/1 connection is idle, at least, before what the library holds for it is given back: some 16 KiB of
 /// buffers.
@@ -64,6 +63,8 @@ pub struct Conversation {
     /// Where it is noted what is asked for; nothing of what is meant for no service.
     pub memory: Option<Arc<OfService>>,
     introduction: OnceLock<Introduction>,
+    is_retired: AtomicBool,
+    retired: Notify,
 }
 
 /// What every request of a connection tells of its client.
@@ -91,7 +92,19 @@ impl Conversation {
             tracked,
             memory,
             introduction: OnceLock::new(),
+            is_retired: AtomicBool::new(false),
+            retired: Notify::new(),
         }
+    }
+
+    /// Closes the connection after the requests that are under way, so that the client's next one is routed afresh.
+    pub fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+        self.retired.notify_one();
+    }
+
+    fn is_closing(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed) || self.waypoint.draining.is_draining()
     }
 
     /// Whether a route of this namespace is foreign: to the service that the client called, or to both this waypoint and
@@ -236,7 +249,8 @@ async fn serve_until_rest<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 ) -> Served<S> {
     let heads = Arc::<Heads>::default();
     let back = Back::default();
-    let watch = Some(Watch::new(&heads));
+    let limits = conversation.waypoint.limits.headers;
+    let watch = Some(Watch::new(&heads, limits.bytes as usize));
     let client = TokioIo::new(Again::new(first, client, watch, Arc::clone(&back)));
     let asked = Arc::clone(conversation);
     let watched = Arc::clone(&heads);
@@ -244,13 +258,13 @@ async fn serve_until_rest<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let framed = watched.next();
         let taken = watched.take();
         let heads = Arc::clone(&watched);
-        let draining = asked.waypoint.draining.clone();
+        let conversation = Arc::clone(&asked);
         let answering = request::respond(Arc::clone(&asked), asked_for, framed);
         async move {
             let mut answer = answering.await?;
             if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
                 heads.end();
-            } else if draining.is_draining() {
+            } else if conversation.is_closing() {
                 let headers = answer.headers_mut();
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
@@ -263,8 +277,8 @@ async fn serve_until_rest<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let stop = conversation.tracked.stop();
     let ended = {
         let connection = http1::Builder::new()
-            .half_close(true)
-            .max_buf_size(MAX_HEADERS)
+            .max_buf_size(limits.bytes as usize)
+            .max_headers(limits.count)
             .serve_connection(client, service)
             .with_upgrades();
         let mut connection = pin!(connection);
@@ -328,19 +342,29 @@ async fn serve_http2(
     let service =
         service_fn(move |asked_for| request::respond(Arc::clone(&asked), asked_for, Ok(())));
     let (draining, stop) = (&conversation.waypoint.draining, conversation.tracked.stop());
+    let limits = &conversation.waypoint.limits;
+    let closing = async {
+        tokio::select! {
+            () = draining.requested() => {}
+            () = conversation.retired.notified() => {}
+        }
+    };
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .enable_connect_protocol()
-        .max_concurrent_streams(MAX_STREAMS)
-        .max_header_list_size(MAX_HEADERS as u32)
+        .max_concurrent_streams(limits.streams)
+        .max_header_list_size(limits.headers.bytes)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        // Room for every stream's window, so that bodies that no endpoint reads do not stall the others.
+        .initial_connection_window_size(
+            STREAM_WINDOW.saturating_mul(limits.streams).min(MAX_WINDOW),
+        )
         .serve_connection(client, service);
     let mut connection = pin!(connection);
     tokio::select! {
         ended = connection.as_mut() => ended,
         _ = stop.stopped() => Ok(()),
-        () = draining.requested() => {
+        () = closing => {
             connection.as_mut().graceful_shutdown();
             tokio::select! {
                 ended = connection => ended,

@@ -28,9 +28,6 @@ pub struct Target<'r> {
 /// Why a request is refused before anything is decided on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// HTTP/1.0 names neither host nor, often, an end.
-    #[error("HTTP/1.0 is not served")]
-    Old,
     /// Host is missing.
     #[error("the request names no host")]
     NoHost,
@@ -79,7 +76,6 @@ impl Malformed {
     /// What the client is answered.
     pub fn status(self) -> StatusCode {
         match self {
-            Self::Old => StatusCode::UPGRADE_REQUIRED,
             Self::Connect => StatusCode::NOT_FOUND,
             Self::Coding => StatusCode::NOT_IMPLEMENTED,
             Self::Expectation => StatusCode::EXPECTATION_FAILED,
@@ -129,9 +125,6 @@ pub fn read<'r>(
     uri: &'r Uri,
     headers: &'r HeaderMap,
 ) -> Result<Target<'r>, Malformed> {
-    if version < Version::HTTP_11 {
-        return Err(Malformed::Old);
-    }
     if method
         .as_str()
         .bytes()
@@ -292,6 +285,19 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
     if trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    }
+}
+
+/// Joins the `cookie` fields of an HTTP/2 request into the one line that HTTP/1 servers expect (RFC 9113 §8.2.3).
+pub fn join_cookies(headers: &mut HeaderMap) {
+    let fields = headers.get_all(header::COOKIE);
+    if fields.iter().nth(1).is_none() {
+        return;
+    }
+    let crumbs: Vec<_> = fields.iter().map(HeaderValue::as_bytes).collect();
+    if let Ok(mut line) = HeaderValue::from_bytes(&crumbs.join(&b"; "[..])) {
+        line.set_sensitive(fields.iter().any(HeaderValue::is_sensitive));
+        headers.insert(header::COOKIE, line);
     }
 }
 

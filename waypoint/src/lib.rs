@@ -36,6 +36,7 @@ pub mod hello;
 pub mod tcp;
 
 pub mod http;
+pub mod replay;
 pub mod request;
 
 pub mod body;
@@ -43,6 +44,7 @@ pub mod body;
 pub mod endpoints;
 pub mod hostnames;
 pub mod pool;
+pub mod timer;
 pub mod tls;
 pub mod upstream;
 

@@ -30,6 +30,7 @@ use tokio::sync::oneshot;
 use self::entry::{Entry, Found};
 pub use self::lease::{Lease, Unanswered};
 pub use self::place::Place;
+use crate::config::HeaderLimits;
 use crate::endpoints::{Chosen, Observed, Way};
 use crate::failure::Failure;
 use crate::tls::Tls;
@@ -72,6 +73,7 @@ struct Inner {
     /// Each idle connection has one, beside this.
     idle: Arc<()>,
     most_idle: usize,
+    headers: HeaderLimits,
 }
 
 /// The connections of one worker.
@@ -98,12 +100,13 @@ pub enum Granted {
 
 impl HttpPool {
     /// An empty pool, of which so many connections may be idle at a time.
-    pub fn new(most_idle: usize) -> Self {
+    pub fn new(most_idle: usize, headers: HeaderLimits) -> Self {
         Self(Arc::new(Mutex::new(Inner {
             entries: HashMap::new(),
             next: 0,
             idle: Arc::default(),
             most_idle,
+            headers,
         })))
     }
 

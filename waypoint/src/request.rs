@@ -16,6 +16,7 @@ mod connecting;
 mod mirror;
 mod once;
 mod outgoing;
+mod payload;
 mod read;
 mod reauthorize;
 mod recheck;
@@ -139,6 +140,9 @@ impl Life<'_> {
         let asked = read(&head, rules.settings.normalization)?;
         let wish = Wish::of(&mut head, &self.conversation.waypoint.upgrades)?;
         self.handshakes = wish.as_ref().map(|_| Vec::new());
+        if head.version == http::Version::HTTP_2 {
+            hygiene::join_cookies(&mut head.headers);
+        }
         self.sanitize(&mut head.headers, wish.as_ref());
         let client = head.extensions.remove::<OnUpgrade>();
 

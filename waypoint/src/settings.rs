@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use proto::waypoint as wire;
+use spiffe::SpiffeId;
 
 use crate::authorizer::{Asking, Authorizer};
 use crate::authz::{BadPolicy, Policy};
@@ -25,6 +26,8 @@ pub struct Settings {
     pub normalization: Normalization,
     /// How many proxies in front of it are believed about who a request comes from.
     pub trusted_hops: u32,
+    /// Service accounts as `namespace/name`. If there are any, only these clients count as such proxies.
+    pub trusted_gateways: Box<[String]>,
     /// They stand for each other.
     pub trust_domains: Box<[Box<str>]>,
     pub authorizers: Box<[Authorizer]>,
@@ -86,6 +89,7 @@ impl Settings {
             tokens: tokens.collect::<Result<_, _>>()?,
             normalization,
             trusted_hops: waypoint.trusted_hops,
+            trusted_gateways: waypoint.trusted_gateways.as_slice().into(),
             trust_domains: trust_domains.map(|domain| domain.as_str().into()).collect(),
             authorizers: authorizers.collect(),
             explain: waypoint.explain,
@@ -94,6 +98,27 @@ impl Settings {
                 telemetry::compiled(waypoint.telemetry.as_ref(), &waypoint.name)
             }),
         })
+    }
+
+    /// How many entries at the end of this client's `X-Forwarded-For` are believed.
+    pub fn hops_trusted_from(&self, client: &SpiffeId) -> u32 {
+        if self.trusted_gateways.is_empty() {
+            return self.trusted_hops;
+        }
+        let account = Some((client.namespace(), client.service_account()));
+        let is_listed = |listed: &String| listed.split_once('/') == account;
+        let is_of_mesh = |domain: &str| domain == client.trust_domain();
+        let is_trusted = self.trusted_gateways.iter().any(is_listed)
+            && self
+                .trust_domains
+                .iter()
+                .map(|domain| &**domain)
+                .any(is_of_mesh);
+        if is_trusted {
+            self.trusted_hops.max(1)
+        } else {
+            0
+        }
     }
 
     /// Why nothing passes to this port of a workload: no requests, or no bytes whatever they are.
@@ -124,6 +149,33 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn forwarded_addresses_are_believed_only_from_the_listed_gateways() {
+        let hops = |trusted_hops, gateways: &[&str], client: &str| {
+            let settings = Settings::compile(&wire::Waypoint {
+                trusted_hops,
+                trusted_gateways: gateways.iter().map(|name| (*name).to_owned()).collect(),
+                trust_domains: vec!["mesh".into()],
+                ..wire::Waypoint::default()
+            });
+            let client = format!("spiffe://{client}").parse().unwrap();
+            settings.unwrap().hops_trusted_from(&client)
+        };
+        let gateway = "mesh/ns/edge/sa/ingress";
+        assert_eq!(hops(0, &[], gateway), 0);
+        assert_eq!(hops(2, &[], gateway), 2);
+        assert_eq!(hops(0, &["edge/ingress"], gateway), 1);
+        assert_eq!(hops(2, &["edge/ingress"], gateway), 2);
+        assert_eq!(hops(2, &["misspelt"], gateway), 0);
+        for other in [
+            "mesh/ns/edge/sa/app",
+            "mesh/ns/shop/sa/ingress",
+            "other/ns/edge/sa/ingress",
+        ] {
+            assert_eq!(hops(2, &["edge/ingress"], other), 0, "{other}");
+        }
+    }
 
     #[test]
     fn what_closes_a_workloads_ports() {

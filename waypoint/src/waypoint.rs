@@ -88,7 +88,7 @@ impl Waypoint {
         let most_idle = parts.limits.idle_connections.div_ceil(workers.max(1));
         let per_worker = (0..workers).map(|_| PerWorker {
             tunnels: Pool::new(parts.hbone.clone(), Arc::new(parts.certificates.clone())),
-            http: HttpPool::new(most_idle),
+            http: HttpPool::new(most_idle, parts.limits.headers),
         });
         Self {
             per_worker: per_worker.collect(),

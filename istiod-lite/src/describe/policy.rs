@@ -20,6 +20,7 @@ pub(super) fn waypoint(waypoint: &wire::Waypoint) -> Value {
     );
     let hops = Some(waypoint.trusted_hops).filter(|hops| *hops > 0);
     out.add("trustedHops", hops);
+    out.add("trustedGateways", waypoint.trusted_gateways.clone());
     out.add("trustDomains", waypoint.trust_domains.clone());
     let authorizers = waypoint.authorizers.iter();
     out.add(

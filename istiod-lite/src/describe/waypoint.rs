@@ -110,6 +110,7 @@ fn rule(rule: &wire::HttpRule) -> Value {
     if let Some(timeouts) = &rule.timeouts {
         out.add("timeout", timeouts.request.map(seconds));
         out.add("timeoutOfBackend", timeouts.backend_request.map(seconds));
+        out.add("timeoutsSpareStreams", timeouts.spare_streams);
     }
     if let Some(retry) = &rule.retry {
         let backoff = retry
@@ -120,6 +121,10 @@ fn rule(rule: &wire::HttpRule) -> Value {
             "retry",
             format!("{} times on {:?}{backoff}", retry.attempts, retry.codes),
         );
+        let grpc = Some(&retry.grpc_codes).filter(|codes| !codes.is_empty());
+        out.add("retryOnGrpc", grpc.map(|codes| format!("{codes:?}")));
+        out.add("retryExceptResets", retry.except_resets);
+        out.add("retryRateLimited", retry.rate_limited);
     }
     if let Some(session) = &rule.session_persistence {
         let mut said = format!("{} {}", session.carrier().as_str_name(), session.name);

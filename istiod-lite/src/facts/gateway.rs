@@ -34,6 +34,8 @@ pub struct Gateway {
     pub leads: Option<NetworkGateway>,
     /// Whether its waypoints say in their answers which rule has decided.
     pub explains: bool,
+    /// The service accounts whose `X-Forwarded-For` its waypoints believe, as `namespace/name`.
+    pub trusted_gateways: Vec<String>,
 }
 
 /// Whether a Gateway can be used.
@@ -118,8 +120,30 @@ pub fn read(gateway: &kinds::Gateway) -> Read<Gateway> {
         listeners: gateway.spec.listeners.iter().map(listener).collect(),
         leads: network_gateway::read(gateway, &mut problems),
         explains: annotation(meta, wellknown::EXPLAIN_POLICIES) == Some("true"),
+        trusted_gateways: annotation(meta, wellknown::TRUSTED_GATEWAYS)
+            .map(|text| trusted_gateways(text, &mut problems))
+            .unwrap_or_default(),
     };
     Read { facts, problems }
+}
+
+/// An invalid entry stays in the list, where it matches no client: an empty list would restrict nothing.
+fn trusted_gateways(text: &str, problems: &mut Vec<Problem>) -> Vec<String> {
+    let is_name = |name: &str| {
+        let is_allowed = |c| matches!(c, 'a'..='z' | '0'..='9' | '-' | '.');
+        !name.is_empty() && name.chars().all(is_allowed)
+    };
+    let accounts: Vec<_> = text.split(',').map(|one| one.trim().to_owned()).collect();
+    for account in &accounts {
+        let parts = account.split_once('/');
+        if !parts.is_some_and(|(namespace, name)| is_name(namespace) && is_name(name)) {
+            problems.push(Problem::new(
+                format!("metadata.annotations[{}]", wellknown::TRUSTED_GATEWAYS),
+                format!("{account:?} is not namespace/service-account, and matches no client"),
+            ));
+        }
+    }
+    accounts
 }
 
 /// Reads a GatewayClass.

@@ -294,6 +294,7 @@ fn rule(written: &kinds::JwtRule, path: &str, of: &str, problems: &mut Vec<Probl
         of: of.to_owned(),
         issuer: written.issuer.clone(),
         audiences: written.audiences.clone(),
+        inline_keys: !keys.is_empty(),
         keys,
         no_keys: no_keys.unwrap_or_default(),
         headers,

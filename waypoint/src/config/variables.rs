@@ -84,6 +84,26 @@ pub const VARIABLES: &[Variable] = &[
         "HTTP/1 connections to endpoints that are kept for the next request; with more, those go that waited longest",
     ),
     variable(
+        "HTTP2_MAX_CONCURRENT_STREAMS",
+        "2000",
+        "requests that a client may have open on one HTTP/2 connection; further ones wait at the client",
+    ),
+    variable(
+        "MAX_RETRY_BODY_BYTES",
+        "65536",
+        "bytes of a request body that are kept for a retry; a request that has sent more is not retried",
+    ),
+    variable(
+        "MAX_HEADER_BYTES",
+        "61440",
+        "size of the headers of one request or response, from 8192; a larger request gets 431",
+    ),
+    variable(
+        "MAX_HEADER_COUNT",
+        "100",
+        "headers of one HTTP/1 request or response; a request with more gets 431",
+    ),
+    variable(
         "HTTP_UPGRADES",
         "websocket",
         "protocols that a request may upgrade to, separated by commas; no policy sees what follows an upgrade",

@@ -20,7 +20,7 @@ fn near() -> Near {
     let (client, server) = duplex(64 << 10);
     let (answers, may) = watch::channel(true);
     let (heads, back) = (Arc::<Heads>::default(), Back::default());
-    let watch = Some(Watch::new(&heads));
+    let watch = Some(Watch::new(&heads, 60 << 10));
     let io = TokioIo::new(Again::new(Bytes::new(), server, watch, Arc::clone(&back)));
     let watched = Arc::clone(&heads);
     let service = service_fn(move |asked: Request<Incoming>| {
@@ -114,7 +114,7 @@ async fn a_connection_with_a_part_of_a_request_or_an_answer_does_not_rest() {
 async fn a_connection_whose_answer_is_not_taken_does_not_rest() {
     let (client, server) = duplex(16);
     let heads = Arc::<Heads>::default();
-    let watch = Some(Watch::new(&heads));
+    let watch = Some(Watch::new(&heads, 60 << 10));
     let mut io = Again::new(Bytes::new(), server, watch, Back::default());
     assert_eq!(heads.at_rest(), Some(0));
     let write = timeout(REST, io.write_all(&[0; 17]));

@@ -14,15 +14,20 @@ use bytes::{Buf as _, Bytes};
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
 
+use super::escape::Escaper;
 use crate::body::{self, Downward};
 use crate::framing::{Framing, Verdict};
-use crate::http::MAX_HEADERS;
 use crate::hygiene::Malformed;
 
 /// How long, and how much, is read of a client that was answered for the last time.
 const LINGER: Duration = Duration::from_secs(2);
 const LINGER_BYTES: u64 = 1 << 20;
+
+/// How long a request goes on after its client has closed its side. A client that has left looks the same as one that
+/// half-closes and waits for the response.
+const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// What the heads of an HTTP/1.1 connection were found to be, until the library has read them too.
 #[derive(Default)]
@@ -116,25 +121,70 @@ impl Body for Answering {
 
 pub(super) struct Watch {
     framing: Framing,
+    escaper: Escaper,
+    /// The rest of bytes that have been looked at and have grown by escaping.
+    escaped: Bytes,
+    /// Runs from the end of the client's stream.
+    grace: Option<Pin<Box<Sleep>>>,
     heads: Arc<Heads>,
 }
 
 impl Watch {
-    pub(super) fn new(heads: &Arc<Heads>) -> Self {
+    pub(super) fn new(heads: &Arc<Heads>, max_head_bytes: usize) -> Self {
         Self {
-            framing: Framing::new(MAX_HEADERS),
+            framing: Framing::new(max_head_bytes),
+            escaper: Escaper::default(),
+            escaped: Bytes::new(),
+            grace: None,
             heads: Arc::clone(heads),
         }
     }
 
-    fn read(&mut self, bytes: &[u8]) {
-        if !self.heads.ended.load(Ordering::Relaxed) {
-            let heads = &self.heads;
-            self.framing.read(bytes, |verdict| heads.push(verdict));
-            let is_begun = !self.framing.is_between();
-            heads.begun.store(is_begun, Ordering::Relaxed);
+    /// Looks at what `buf` holds from `start` on, and escapes the request targets in it.
+    fn read(&mut self, buf: &mut ReadBuf<'_>, start: usize) {
+        if self.heads.ended.load(Ordering::Relaxed) {
+            return;
+        }
+        let (heads, bytes) = (&self.heads, &buf.filled()[start..]);
+        let mut at = 0;
+        while at < bytes.len() {
+            let is_head = self.framing.is_in_head();
+            if self.framing.is_between() {
+                self.escaper.start_request();
+            }
+            let taken = self
+                .framing
+                .step(&bytes[at..], |verdict| heads.push(verdict));
+            if is_head {
+                self.escaper.scan(&bytes[at..at + taken], at);
+            }
+            at += taken;
+        }
+        let is_begun = !self.framing.is_between();
+        heads.begun.store(is_begun, Ordering::Relaxed);
+        if let Some(escaped) = self.escaper.apply(bytes) {
+            self.escaped = escaped;
+            buf.set_filled(start);
+            move_bytes(&mut self.escaped, buf);
         }
     }
+
+    /// Holds back the end of the stream, on which the library cancels the request, for [`HALF_CLOSE_GRACE`].
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let is_serving = self.heads.taken.load(Ordering::Relaxed) > 0
+            && !self.heads.ended.load(Ordering::Relaxed);
+        if !is_serving || !self.framing.is_between() {
+            return Poll::Ready(());
+        }
+        let start = || Box::pin(tokio::time::sleep(HALF_CLOSE_GRACE));
+        self.grace.get_or_insert_with(start).as_mut().poll(cx)
+    }
+}
+
+fn move_bytes(from: &mut Bytes, to: &mut ReadBuf<'_>) {
+    let count = from.len().min(to.remaining());
+    to.put_slice(&from[..count]);
+    from.advance(count);
 }
 
 /// A stream whose first bytes were read and are to be read again.
@@ -199,16 +249,24 @@ impl<S: AsyncRead + Unpin + Send + 'static> AsyncRead for Again<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Some(watch) = self
+            .watch
+            .as_mut()
+            .filter(|watch| !watch.escaped.is_empty())
+        {
+            move_bytes(&mut watch.escaped, buf);
+            return Poll::Ready(Ok(()));
+        }
         let before = buf.filled().len();
         if self.first.is_empty() {
             ready!(self.as_mut().client().poll_read(cx, buf))?;
         } else {
-            let count = self.first.len().min(buf.remaining());
-            buf.put_slice(&self.first[..count]);
-            self.first.advance(count);
+            move_bytes(&mut self.first, buf);
         }
-        if let Some(watch) = &mut self.watch {
-            watch.read(&buf.filled()[before..]);
+        match &mut self.watch {
+            Some(watch) if buf.filled().len() == before => ready!(watch.poll_end(cx)),
+            Some(watch) => watch.read(buf, before),
+            None => {}
         }
         Poll::Ready(Ok(()))
     }

@@ -71,7 +71,7 @@ fn a_request_is_for_one_thing() {
 
 #[test]
 fn what_may_be_read_in_two_ways_is_refused() {
-    check("GET / HTTP/1.0\nHost: x", Err(Malformed::Old));
+    check("GET / HTTP/1.0", Err(Malformed::NoHost));
     check("GET / HTTP/1.1", Err(Malformed::NoHost));
     check("GET / HTTP/1.1\nHost", Err(Malformed::NoHost));
     check("GET / HTTP/2", Err(Malformed::NoHost));

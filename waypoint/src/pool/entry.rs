@@ -21,7 +21,7 @@ use crate::upstream::Version;
 const IDLE: Duration = Duration::from_secs(50);
 
 /// Requests that one HTTP/2 connection carries before another is opened.
-const STREAMS: usize = 100;
+pub(super) const STREAMS: usize = 100;
 
 /// Connections that may be made at a time where there are few yet: of HTTP/1, and of HTTP/2, of which each carries many
 /// requests.

@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
+use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
 use http::{Request, Response};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 
 use super::entry::{Carrier, Entry, Sender};
 use super::{HttpPool, Key};
@@ -49,11 +50,18 @@ impl Lease {
     /// With the request itself, if none of it was sent.
     pub async fn send(
         &mut self,
-        request: Request<AnyBody>,
+        mut request: Request<AnyBody>,
     ) -> Result<Response<Incoming>, Box<Unanswered>> {
         self.clean = false;
         let sent = match &mut self.carrier.sender {
-            Sender::Http1(Some(sender)) => sender.try_send_request(request).await,
+            Sender::Http1(Some(sender)) => {
+                frame_request(&mut request);
+                let mut sent = sender.try_send_request(request).await;
+                if let Ok(response) = &mut sent {
+                    remove_overridden_length(response);
+                }
+                sent
+            }
             Sender::Http2 { sender, .. } => sender.try_send_request(request).await,
             Sender::Http1(None) => unreachable!("a lease holds its sender until it is dropped"),
         };
@@ -92,6 +100,23 @@ impl Lease {
             Sender::Http1(Some(sender)) => sender.is_ready() || sender.is_closed(),
             _ => true,
         }
+    }
+}
+
+/// Declares a body of unknown length as chunked. Otherwise hyper drops it from a GET or HEAD request.
+fn frame_request(request: &mut Request<AnyBody>) {
+    let body = request.body();
+    let is_unsized = !body.is_end_stream() && body.size_hint().exact().is_none();
+    if is_unsized && !request.headers().contains_key(CONTENT_LENGTH) {
+        let chunked = HeaderValue::from_static("chunked");
+        request.headers_mut().insert(TRANSFER_ENCODING, chunked);
+    }
+}
+
+/// `Transfer-Encoding` overrides `Content-Length`, which a proxy must then remove (RFC 9112 §6.3).
+fn remove_overridden_length(response: &mut Response<Incoming>) {
+    if response.headers().contains_key(TRANSFER_ENCODING) {
+        response.headers_mut().remove(CONTENT_LENGTH);
     }
 }
 

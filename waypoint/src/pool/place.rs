@@ -8,17 +8,18 @@ use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tracing::debug;
 
-use super::entry::{Carrier, Entry, Held, Sender};
+use super::entry::{Carrier, Entry, Held, STREAMS, Sender};
 use super::lease::Lease;
 use super::{HttpPool, Key};
 use crate::endpoints::{Begun, Observed};
 use crate::failure::Failure;
-use crate::http::MAX_HEADERS;
 use crate::resilience::traffic::Connections;
 use crate::upstream::{Leg, Version};
 
 const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 4 << 20;
+
+/// Room for every stream's window, so that responses that nobody reads do not stall the others.
+const CONNECTION_WINDOW: u32 = STREAM_WINDOW * STREAMS as u32;
 
 /// The permission to make a connection to an endpoint, for a request. Dropped without one, it is the next one's.
 pub struct Place {
@@ -80,11 +81,13 @@ impl Place {
             to: at,
             error: error.to_string().into(),
         };
+        let headers = self.pool.0.lock().headers;
         let io = TokioIo::new(leg);
         let sender = match self.key.version {
             Version::Http1 => {
                 let handshake = http1::Builder::new()
-                    .max_buf_size(MAX_HEADERS)
+                    .max_buf_size(headers.bytes as usize)
+                    .max_headers(headers.count)
                     .handshake(io)
                     .await;
                 let (sender, connection) = handshake.map_err(broken)?;
@@ -96,7 +99,7 @@ impl Place {
                 let handshake = http2::Builder::new(TokioExecutor::new())
                     .initial_stream_window_size(STREAM_WINDOW)
                     .initial_connection_window_size(CONNECTION_WINDOW)
-                    .max_header_list_size(MAX_HEADERS as u32)
+                    .max_header_list_size(headers.bytes)
                     .handshake(io)
                     .await;
                 let (sender, connection) = handshake.map_err(broken)?;

@@ -45,7 +45,7 @@ async fn near(most_idle: usize) -> Near {
     tokio::task::spawn_blocking(move || released.recv());
     Near {
         clock_hold: Some(clock_hold),
-        pool: HttpPool::new(most_idle),
+        pool: HttpPool::new(most_idle, HeaderLimits::default()),
         chosen: Chosen {
             workload: Arc::new(Workload::new("app", "shop", identity)),
             port: address.port(),

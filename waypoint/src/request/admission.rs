@@ -30,7 +30,10 @@ impl Life<'_> {
             waypoint, tracked, ..
         } = &**self.conversation;
         let rules = Rules::of(&waypoint.state.read(), tracked.facts().service.as_ref());
-        rules.map_err(|unserved| Failure::from(unserved).into())
+        rules.map_err(|unserved| {
+            self.conversation.retire();
+            Failure::from(unserved).into()
+        })
     }
 
     /// The connection as policies see it: made to the service, or to the backend of a foreign route.

@@ -2,22 +2,21 @@
 //! Forwards a request: picks an endpoint, sends, waits for the head of the answer; and does so again where the rule and
 //! the attempt allow it.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use http::{Request, Response};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use mesh::Endpoint;
-use parking_lot::Mutex;
 use spiffe::SpiffeId;
-use tokio::sync::oneshot;
-use tokio::time::timeout_at;
 
 use super::connecting::connection;
 use super::outgoing::Head;
+use super::payload::Payload;
 use super::reply::Reply;
 use super::target::Target;
 use super::upgrade::Wish;
-use crate::body::{self, AnyBody, Upward};
+use crate::body::Upward;
 use crate::endpoints::{Asked as Wanted, Choice, Chosen, Using};
 use crate::exchange::Exchange;
 use crate::failure::{Failure, Flag};
@@ -29,6 +28,7 @@ use crate::resilience::limits::Work;
 use crate::resilience::retry::{Attempt, Next, Outcome, RetryPolicy, Stop};
 use crate::resilience::timeouts::{Deadlines, Expiry};
 use crate::session::Pin;
+use crate::timer::{Timer, Upload};
 use crate::upstream::{self, Version};
 
 /// What is to be sent.
@@ -57,40 +57,7 @@ pub(super) struct Answered {
     pub(super) lease: Option<Lease>,
     pub(super) endpoint: Endpoint,
     pub(super) version: Version,
-    pub(super) deadline: Option<tokio::time::Instant>,
-}
-
-/// A request's body between attempts.
-enum Payload {
-    None,
-    /// Nothing of it was sent.
-    Whole(AnyBody),
-    /// It was sent, or some of it.
-    Gone,
-}
-
-impl Payload {
-    /// For one attempt; it may be given back.
-    fn take(&mut self) -> AnyBody {
-        match std::mem::replace(self, Self::Gone) {
-            Self::None => {
-                *self = Self::None;
-                body::empty()
-            }
-            Self::Whole(body) => body,
-            Self::Gone => body::empty(),
-        }
-    }
-
-    fn give_back(&mut self, body: AnyBody) {
-        if matches!(self, Self::Gone) {
-            *self = Self::Whole(body);
-        }
-    }
-
-    fn can_be_sent(&self) -> bool {
-        !matches!(self, Self::Gone)
-    }
+    pub(super) deadline: Option<Box<Timer>>,
 }
 
 /// An attempt that brought no answer.
@@ -109,8 +76,8 @@ impl From<Failure> for Failed {
 
 impl Attempts<'_> {
     pub(super) async fn run(
-        self,
-        asked: Asked,
+        mut self,
+        mut asked: Asked,
         exchange: &mut Exchange,
     ) -> Result<(Response<Incoming>, Answered), Reply> {
         let Target {
@@ -124,27 +91,40 @@ impl Attempts<'_> {
         if let Some(wish) = wish {
             wish.ask(version, &mut request);
         }
-        let mut payload = payload(asked.body, &mut request);
+        let timed = asked
+            .body
+            .as_mut()
+            .filter(|_| self.deadlines.excludes_upload());
+        let upload: Option<Arc<Upload>> = timed.map(Upward::track_upload);
+        let mut payload = match asked.body {
+            None => Payload::default(),
+            Some(body) => {
+                let limit = self.replay_limit(version);
+                let limit = limit.filter(|limit| body.size_hint().lower() <= *limit as u64);
+                Payload::new(body, limit, &mut request)
+            }
+        };
         let mut tried = Vec::new();
         let mut retries = 0;
         loop {
             let began = Instant::now();
-            let limit = self.deadlines.attempt(began);
+            let timer = Timer::start(self.deadlines, began, upload.as_ref());
             let sending =
                 Box::pin(self.send(&request, version, &mut payload, &mut tried, exchange));
-            let sent = match limit {
+            let sent = match timer {
                 None => sending.await,
-                Some((at, expiry)) => match timeout_at(at.into(), sending).await {
-                    Ok(sent) => sent,
-                    Err(_) => Err(Failed {
+                Some(timer) => tokio::select! {
+                    biased;
+                    sent = sending => sent,
+                    expiry = timer => Err(Failed {
                         failure: Failure::Timeout,
-                        outcome: match expiry {
-                            Expiry::Attempt => Some(Outcome::TooLong),
-                            Expiry::Request => return Err(Failure::Timeout.into()),
-                        },
+                        outcome: (expiry == Expiry::Attempt).then_some(Outcome::TooLong),
                     }),
                 },
             };
+            if let Some(upload) = &upload {
+                self.deadlines.restart(upload.active_until(Instant::now()));
+            }
             if let Err(Failed { failure, .. }) = &sent
                 && failure.is_forbidden()
             {
@@ -166,6 +146,7 @@ impl Attempts<'_> {
             let next = self.retry.decide(
                 Attempt {
                     outcome,
+                    headers: sent.as_ref().ok().map(|(answer, _)| answer.headers()),
                     retries,
                     replayable: payload.can_be_sent(),
                     left: self.deadlines.left(Instant::now()),
@@ -174,7 +155,7 @@ impl Attempts<'_> {
                     // The one before counts no longer.
                     exchange.retrying(None);
                     retrying = observed.retry(policy);
-                    retrying.is_some()
+                    retrying.is_some() && payload.rewind()
                 },
                 &mut rand::rng(),
             );
@@ -199,13 +180,24 @@ impl Attempts<'_> {
                         lease: Some(lease),
                         endpoint: endpoint(&tried),
                         version,
-                        deadline: limit.map(|(at, _)| at.into()),
+                        deadline: Timer::start(
+                            self.deadlines.for_response_body(),
+                            began,
+                            upload.as_ref(),
+                        ),
                     };
                     return Ok((answer, answered));
                 }
                 (Next::Stop(_), Err(failed)) => return Err(failed.failure.into()),
             }
         }
+    }
+
+    /// How much of a body is kept for a retry. Without a stated policy, only HTTP/2 can refuse a request that was sent.
+    fn replay_limit(&self, version: Version) -> Option<usize> {
+        let may_retry = self.retry.is_stated() || version == Version::Http2;
+        let limit = self.conversation.waypoint.limits.retry_body_bytes;
+        (may_retry && self.retry.attempts > 0).then_some(limit)
     }
 
     /// Notes how an attempt ended: its endpoint may be left alone for a while.
@@ -364,26 +356,6 @@ fn blamed(answer: &Response<Incoming>) -> Outcome {
         Some(b"2" | b"13" | b"15") => 500,
         _ => answer.status().as_u16(),
     })
-}
-
-/// The body, held back where the client waits for the endpoint's go-ahead, which HTTP/1.1 passes on.
-fn payload(body: Option<Upward>, request: &mut Request<()>) -> Payload {
-    let Some(body) = body else {
-        return Payload::None;
-    };
-    if !request.headers().contains_key(http::header::EXPECT) {
-        return Payload::Whole(body::streamed(body));
-    }
-    let (body, go) = body.awaiting();
-    let go = Mutex::new(Some(go));
-    hyper::ext::on_informational(request, move |informed| {
-        if informed.status() == http::StatusCode::CONTINUE {
-            let go: Option<oneshot::Sender<()>> = go.lock().take();
-            // An error means that the body is on its way, or not wanted any more.
-            let _told = go.map(|go| go.send(()));
-        }
-    });
-    Payload::Whole(body::streamed(body))
 }
 
 /// Whether the endpoint said that it has not looked at the request.

@@ -80,6 +80,7 @@ impl Life<'_> {
             })
         });
         let gone = || {
+            self.conversation.retire();
             let words = format!("service {} is no longer served here", service.key());
             Reply::of(StatusCode::SERVICE_UNAVAILABLE, Flag::NoRoute, words)
         };

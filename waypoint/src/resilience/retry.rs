@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use http::HeaderMap;
 use rand::{Rng, RngExt};
 
 /// Most retries that a rule may ask for; more would be a storm of their own.
@@ -37,8 +38,17 @@ pub struct RetryPolicy {
 enum Conditions {
     /// Nobody can have seen the request, or it may be sent twice.
     Safe,
-    /// The connection failed at any time, the attempt took too long, or one of these came back.
-    Stated(Box<[u16]>),
+    /// Those, and what the rule lists.
+    Stated(Box<Stated>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Stated {
+    /// A reset after the request was sent, or an attempt's timeout.
+    resets: bool,
+    codes: Box<[u16]>,
+    grpc_codes: Box<[u32]>,
+    rate_limited: bool,
 }
 
 /// How an attempt ended.
@@ -62,9 +72,11 @@ pub enum Outcome {
 
 /// What a decision goes by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Attempt {
+pub struct Attempt<'a> {
     /// How it ended.
     pub outcome: Outcome,
+    /// The headers of its response, if it got one.
+    pub headers: Option<&'a HeaderMap>,
     /// How many retries there were before.
     pub retries: u32,
     /// Whether the request can be sent once more: its body, if any, is all there.
@@ -117,7 +129,12 @@ impl RetryPolicy {
         let back_off = back_off.map_err(|_| "retry: the back-off is negative".to_owned())?;
         Ok(Self {
             attempts: wire.attempts.min(MOST_ATTEMPTS),
-            conditions: Conditions::Stated(codes?),
+            conditions: Conditions::Stated(Box::new(Stated {
+                resets: !wire.except_resets,
+                codes: codes?,
+                grpc_codes: wire.grpc_codes.as_slice().into(),
+                rate_limited: wire.rate_limited,
+            })),
             back_off: back_off.unwrap_or(BACK_OFF),
         })
     }
@@ -134,11 +151,11 @@ impl RetryPolicy {
     /// Whether to try again after an attempt. `budget` is asked last, and only if all else allows it.
     pub fn decide(
         &self,
-        attempt: Attempt,
+        attempt: Attempt<'_>,
         budget: impl FnOnce() -> bool,
         rng: &mut impl Rng,
     ) -> Next {
-        if !self.covers(attempt.outcome) {
+        if !self.covers(attempt) {
             return Next::Stop(Stop::Final);
         }
         if attempt.retries >= self.attempts {
@@ -157,22 +174,31 @@ impl RetryPolicy {
         }
     }
 
-    /// Whether any response may lead to another attempt, so that its head has to be looked at.
-    pub fn has_codes(&self) -> bool {
-        matches!(&self.conditions, Conditions::Stated(codes) if !codes.is_empty())
+    /// Whether a rule asks for retries of requests that an endpoint has seen.
+    pub fn is_stated(&self) -> bool {
+        self.conditions != Conditions::Safe
     }
 
-    fn covers(&self, outcome: Outcome) -> bool {
-        match (outcome, &self.conditions) {
+    fn covers(&self, attempt: Attempt<'_>) -> bool {
+        match (attempt.outcome, &self.conditions) {
             (Outcome::NotConnected | Outcome::NotProcessed | Outcome::Crossed, _) => true,
             (_, Conditions::Safe) => false,
-            (Outcome::BrokeOff | Outcome::TooLong, Conditions::Stated(_)) => true,
-            (Outcome::Status(status), Conditions::Stated(codes)) => codes.contains(&status),
+            (Outcome::BrokeOff | Outcome::TooLong, Conditions::Stated(stated)) => stated.resets,
+            (Outcome::Status(status), Conditions::Stated(stated)) => {
+                let header = |name| attempt.headers?.get(name);
+                // As in Envoy, only its own condition retries a response of a rate limiter.
+                if header("x-envoy-ratelimited").is_some() {
+                    return stated.rate_limited;
+                }
+                let grpc = header("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok());
+                stated.codes.contains(&status)
+                    || grpc.is_some_and(|code| stated.grpc_codes.contains(&code))
+            }
         }
     }
 
     /// At least what the rule says, and a random part of what doubles with each retry, up to ten times as much.
-    fn wait(&self, attempt: Attempt, rng: &mut impl Rng) -> Duration {
+    fn wait(&self, attempt: Attempt<'_>, rng: &mut impl Rng) -> Duration {
         // An endpoint that isn't there says nothing of the next one, which is asked at once.
         if attempt.retries == 0 && self.conditions == Conditions::Safe {
             return Duration::ZERO;

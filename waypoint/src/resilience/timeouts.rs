@@ -15,13 +15,15 @@ pub struct Timeouts {
     pub request: Option<Duration>,
     /// Of one attempt, from where it begins to the end of its response.
     pub attempt: Option<Duration>,
+    /// As in Envoy: neither runs while the client sends its body, and `attempt` ends with the response's headers.
+    pub spare_streams: bool,
 }
 
 /// When a request has to be over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deadlines {
-    request: Option<Instant>,
-    attempt: Option<Duration>,
+    timeouts: Timeouts,
+    start: Instant,
 }
 
 /// Which limit is over: the client is answered 504 for either.
@@ -43,14 +45,15 @@ impl Timeouts {
         Ok(Self {
             request: limit("request timeout", wire.request)?,
             attempt: limit("backend request timeout", wire.backend_request)?,
+            spare_streams: wire.spare_streams,
         })
     }
 
     /// For a request that begins now.
     pub fn begin(self, now: Instant) -> Deadlines {
         Deadlines {
-            request: self.request.map(|limit| now + limit),
-            attempt: self.attempt,
+            timeouts: self,
+            start: now,
         }
     }
 }
@@ -63,10 +66,35 @@ fn limit<D: TryInto<Duration>>(name: &str, wire: Option<D>) -> Result<Option<Dur
 }
 
 impl Deadlines {
+    /// Whether the time that the client takes to send its body is left out.
+    pub fn excludes_upload(&self) -> bool {
+        self.timeouts.spare_streams
+    }
+
+    /// Counts the request's time from `start`, if that is later.
+    pub fn restart(&mut self, start: Instant) {
+        self.start = self.start.max(start);
+    }
+
+    /// The deadlines that remain once the response's headers have arrived.
+    pub fn for_response_body(mut self) -> Self {
+        if self.timeouts.spare_streams {
+            self.timeouts.attempt = None;
+        }
+        self
+    }
+
+    fn request(&self) -> Option<Instant> {
+        self.timeouts.request.map(|limit| self.start + limit)
+    }
+
     /// When an attempt that begins now has to be over, and by which limit.
     pub fn attempt(&self, now: Instant) -> Option<(Instant, Expiry)> {
-        let own = self.attempt.map(|limit| (now + limit, Expiry::Attempt));
-        let whole = self.request.map(|request| (request, Expiry::Request));
+        let own = self
+            .timeouts
+            .attempt
+            .map(|limit| (now + limit, Expiry::Attempt));
+        let whole = self.request().map(|request| (request, Expiry::Request));
         match (own, whole) {
             (Some(own), Some(whole)) => Some(if own.0 < whole.0 { own } else { whole }),
             (own, whole) => own.or(whole),
@@ -75,7 +103,7 @@ impl Deadlines {
 
     /// How long the request may still take; none: as long as it likes.
     pub fn left(&self, now: Instant) -> Option<Duration> {
-        let request = self.request?;
+        let request = self.request()?;
         Some(request.saturating_duration_since(now))
     }
 }
@@ -92,7 +120,14 @@ mod tests {
     fn the_earlier_limit_ends_an_attempt() {
         let start = Instant::now();
         let after = |time| start + Duration::from_millis(time);
-        let limits = |request, attempt| Timeouts { request, attempt }.begin(start);
+        let limits = |request, attempt| {
+            Timeouts {
+                request,
+                attempt,
+                spare_streams: false,
+            }
+            .begin(start)
+        };
         assert_eq!(limits(None, None).attempt(start), None);
         assert_eq!(limits(None, None).left(start), None);
         let both = limits(milliseconds(400), milliseconds(150));
@@ -117,12 +152,29 @@ mod tests {
     }
 
     #[test]
+    fn an_attempts_timeout_spares_the_response_body_only_if_asked_to() {
+        let start = Instant::now();
+        let expiry = |spare_streams| {
+            let timeouts = Timeouts {
+                request: milliseconds(400),
+                attempt: milliseconds(150),
+                spare_streams,
+            };
+            let deadline = timeouts.begin(start).for_response_body().attempt(start);
+            deadline.map(|(_, expiry)| expiry)
+        };
+        assert_eq!(expiry(false), Some(Expiry::Attempt));
+        assert_eq!(expiry(true), Some(Expiry::Request));
+    }
+
+    #[test]
     fn zero_disables_and_nonsense_is_refused() {
         let wire = |seconds, nanos| Some(prost_types::Duration { seconds, nanos });
         let compile = |request, backend_request| {
             Timeouts::compile(Some(&proto::waypoint::Timeouts {
                 request,
                 backend_request,
+                spare_streams: false,
             }))
         };
         assert_eq!(Timeouts::compile(None), Ok(Timeouts::default()));

@@ -25,7 +25,7 @@ use proto::waypoint as wire;
 use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use waypoint::config::{Limits, Own};
+use waypoint::config::{HeaderLimits, Limits, Own};
 use waypoint::dial_guard::DialGuard;
 use waypoint::listener;
 use waypoint::otlp;
@@ -87,7 +87,15 @@ impl World {
         Self::with_drain_idle_timeout(LONG_TIMEOUT).await
     }
 
+    pub(crate) async fn with_header_limits(headers: HeaderLimits) -> Self {
+        Self::start(LONG_TIMEOUT, headers).await
+    }
+
     pub(crate) async fn with_drain_idle_timeout(drain_idle_timeout: Duration) -> Self {
+        Self::start(drain_idle_timeout, HeaderLimits::default()).await
+    }
+
+    async fn start(drain_idle_timeout: Duration, headers: HeaderLimits) -> Self {
         let authority = Arc::new(TestAuthority::new("root"));
         let state = Arc::new(State::new());
         let metrics = Metrics::default();
@@ -120,8 +128,11 @@ impl World {
             limits: Limits {
                 tunnels: 100,
                 connections: 1000,
-                requests_per_endpoint: 100,
+                requests_per_endpoint: 1024,
                 idle_connections: 100,
+                streams: 2000,
+                retry_body_bytes: 64 << 10,
+                headers,
             },
             drain_idle_timeout,
             upgrades: vec!["websocket".parse().unwrap(), "tcp-echo/2".parse().unwrap()],

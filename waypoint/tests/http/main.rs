@@ -8,6 +8,7 @@ mod rules;
 mod stalled;
 
 mod authorizers;
+mod clients;
 mod collectors;
 mod drain;
 mod envoy;
@@ -19,6 +20,7 @@ mod policies;
 mod protocols;
 mod rejected;
 mod resilience;
+mod retries;
 mod routes;
 mod sanitizing;
 mod telemetry;

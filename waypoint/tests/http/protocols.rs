@@ -276,7 +276,7 @@ async fn what_can_be_read_in_two_ways_is_refused_in_few_words() {
             "GET / HTTP/1.1\r\nhost: a\r\nhost: b\r\n\r\n",
             "HTTP/1.1 400",
         ),
-        ("GET / HTTP/1.0\r\nhost: a\r\n\r\n", "HTTP/1.0 426"),
+        ("GET / HTTP/1.0\r\n\r\n", "HTTP/1.0 400"),
         (
             "CONNECT a:80 HTTP/1.1\r\nhost: a:80\r\n\r\n",
             "HTTP/1.1 404",

@@ -390,6 +390,7 @@ async fn a_request_is_tried_again_by_the_limits_of_where_it_is_sent() {
             attempts: 3,
             codes: vec![503],
             backoff: None,
+            ..Retry::default()
         }),
         ..HttpRule::default()
     };

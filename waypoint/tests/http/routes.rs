@@ -166,6 +166,7 @@ async fn rules_answer_delay_and_fail_on_purpose() {
     limited.timeouts = Some(Timeouts {
         request: Some((DELAY * 9 / 10).try_into().unwrap()),
         backend_request: None,
+        ..Timeouts::default()
     });
     let rules = vec![direct, failing, unavailable, limited, slow];
     world.serve("front", Protocol::Http1, rules);
@@ -237,6 +238,7 @@ async fn what_fails_is_tried_again_as_often_as_the_rule_says() {
         attempts: 2,
         codes: vec![503],
         backoff: None,
+        ..Retry::default()
     });
     world.serve("front", Protocol::Http1, vec![again]);
     assert_eq!(world.get(front, "/").await.status, 200);

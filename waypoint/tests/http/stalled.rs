@@ -60,6 +60,7 @@ pub(crate) fn timeouts(limit: Duration) -> [Timeouts; 2] {
     [(limit, None), (None, limit)].map(|(request, backend_request)| Timeouts {
         request,
         backend_request,
+        ..Timeouts::default()
     })
 }
 

@@ -89,6 +89,7 @@ impl Index {
             policies,
             path_normalization: config.path_normalization.into(),
             trusted_hops: config.trusted_hops,
+            trusted_gateways: gateway.trusted_gateways.clone(),
             trust_domains: own.chain(aliases).map(str::to_owned).collect(),
             authorizers: config.authorizers().collect(),
             explain: gateway.explains,

@@ -38,6 +38,7 @@ pub(super) fn timeouts(
     (request.is_some() || backend.is_some()).then(|| wire::Timeouts {
         request: request.map(values::wire),
         backend_request: backend.map(values::wire),
+        ..wire::Timeouts::default()
     })
 }
 
@@ -92,6 +93,7 @@ pub(super) fn retry(
         attempts,
         codes,
         backoff: backoff.map(values::wire),
+        ..wire::Retry::default()
     })
 }
 

@@ -12,6 +12,7 @@ fn gateway(serves: Option<Serves>) -> Gateway {
         listeners: Vec::new(),
         leads: None,
         explains: false,
+        trusted_gateways: Vec::new(),
     }
 }
 

@@ -12,13 +12,15 @@ fn stated(attempts: u32, codes: &[u32]) -> RetryPolicy {
         attempts,
         codes: codes.to_vec(),
         backoff: None,
+        ..Retry::default()
     };
     RetryPolicy::compile(Some(&wire)).unwrap()
 }
 
-fn attempt(outcome: Outcome, retries: u32) -> Attempt {
+fn attempt(outcome: Outcome, retries: u32) -> Attempt<'static> {
     Attempt {
         outcome,
+        headers: None,
         retries,
         replayable: true,
         left: None,
@@ -93,7 +95,7 @@ fn no_retry_outlives_the_request() {
 #[test]
 fn without_a_policy_only_what_does_no_harm_is_tried_again() {
     let safe = RetryPolicy::compile(None).unwrap();
-    assert!(!safe.has_codes());
+    assert!(!safe.is_stated());
     for outcome in [NotConnected, NotProcessed, Crossed] {
         assert_eq!(run(&safe, &[outcome; 3]), (3, Stop::Attempts));
     }
@@ -116,7 +118,7 @@ fn a_policy_can_say_never() {
         run(&stated(0, &[500]), &[NotConnected]),
         (1, Stop::Attempts)
     );
-    assert!(stated(0, &[500]).has_codes());
+    assert!(stated(0, &[500]).is_stated());
     assert_eq!(stated(5000, &[]).attempts, MOST_ATTEMPTS);
 }
 
@@ -163,6 +165,7 @@ fn waits_grow_and_differ() {
         attempts: 100,
         codes: vec![],
         backoff: back_off,
+        ..Retry::default()
     };
     let policy = RetryPolicy::compile(Some(&wire)).unwrap();
     for (retries, longest) in [
@@ -233,6 +236,7 @@ fn bad_policies_say_why() {
             attempts: 1,
             codes: codes.to_vec(),
             backoff,
+            ..Retry::default()
         }))
         .unwrap_err()
     };
@@ -243,4 +247,31 @@ fn bad_policies_say_why() {
         "retry: 70000 is not a status of an error"
     );
     assert_eq!(why(&[], -1), "retry: the back-off is negative");
+}
+
+#[test]
+fn only_the_listed_conditions_are_retried() {
+    let is_retried = |wire: &Retry, outcome, header: Option<(&'static str, u16)>| {
+        let header = header.map(|(name, value)| (name.parse().unwrap(), value.into()));
+        let headers: HeaderMap = header.into_iter().collect();
+        let policy = RetryPolicy::compile(Some(wire)).unwrap();
+        policy.covers(Attempt {
+            headers: Some(&headers),
+            ..attempt(outcome, 0)
+        })
+    };
+    let mut wire = Retry {
+        codes: vec![503],
+        grpc_codes: vec![14],
+        except_resets: true,
+        ..Retry::default()
+    };
+    let limited = Some(("x-envoy-ratelimited", 1));
+    assert!(is_retried(&wire, Status(200), Some(("grpc-status", 14))));
+    assert!(!is_retried(&wire, Status(200), Some(("grpc-status", 13))));
+    assert!(is_retried(&wire, NotProcessed, None));
+    assert!(!is_retried(&wire, BrokeOff, None) && !is_retried(&wire, TooLong, None));
+    assert!(!is_retried(&wire, Status(503), limited));
+    wire.rate_limited = true;
+    assert!(is_retried(&wire, Status(429), limited));
 }

@@ -193,11 +193,13 @@ fn limits_and_retries_are_told() {
     limited.timeouts = Some(Timeouts {
         request: second(3),
         backend_request: second(0),
+        ..Timeouts::default()
     });
     limited.retry = Some(Retry {
         attempts: 3,
         codes: vec![500],
         backoff: None,
+        ..Retry::default()
     });
     let table = HttpTable::compile(&[route("r", [limited, rule("/plain -> v1")])]);
     let forward = forwarded(&table, &Asked::new("/"));

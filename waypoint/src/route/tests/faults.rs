@@ -38,12 +38,14 @@ fn what_cannot_be_honoured_is_answered_and_the_rest_works() {
             nanos: 0,
         }),
         backend_request: None,
+        ..Timeouts::default()
     });
     let mut bad_retry = rule("/retry -> v1");
     bad_retry.retry = Some(Retry {
         attempts: 1,
         codes: vec![200],
         backoff: None,
+        ..Retry::default()
     });
     let mut bad_session = rule("/session -> v1");
     bad_session.session_persistence = Some(SessionPersistence {

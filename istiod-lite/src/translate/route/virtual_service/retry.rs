@@ -9,6 +9,9 @@ use super::super::{Faults, values};
 const DEFAULT_ATTEMPTS: i64 = 2;
 const MAX_ATTEMPTS: u32 = 100;
 
+/// Istio's conditions where `retryOn` is empty.
+const DEFAULT_RETRY_ON: &str = "connect-failure,refused-stream,unavailable,cancelled";
+
 /// The whole request's time, and an attempt's.
 pub(super) fn timeouts(one: &vs::HttpRoute, at: &str, own: &mut Faults) -> Option<wire::Timeouts> {
     let mut read = |text: Option<&str>, field: &str| match values::fraction(text?) {
@@ -28,6 +31,7 @@ pub(super) fn timeouts(one: &vs::HttpRoute, at: &str, own: &mut Faults) -> Optio
         backend_request: attempt
             .filter(|attempt| request.is_none_or(|request| *attempt <= request))
             .map(values::wire),
+        spare_streams: true,
     })
 }
 
@@ -74,37 +78,78 @@ pub(super) fn read(
                 None
             }
         });
-    let mut codes: Vec<u32> = Vec::new();
-    let mut beyond_safe = false;
-    let conditions = wanted.retry_on.as_deref().unwrap_or_default().split(',');
+    let mut retry = wire::Retry {
+        attempts,
+        backoff,
+        except_resets: true,
+        ..wire::Retry::default()
+    };
+    let conditions = wanted.retry_on.as_deref().filter(|text| !text.is_empty());
+    let conditions = conditions.unwrap_or(DEFAULT_RETRY_ON).split(',');
     for condition in conditions.map(str::trim).filter(|text| !text.is_empty()) {
-        match condition {
-            // No application can have seen the request.
-            "connect-failure"
-            | "refused-stream"
-            | "reset-before-request"
-            | "retriable-status-codes" => {}
-            "reset" => beyond_safe = true,
-            "5xx" => codes.extend(500..=599),
-            "gateway-error" => codes.extend(502..=504),
-            "retriable-4xx" => codes.push(409),
-            other => match other.parse::<u32>() {
-                Ok(code @ 400..=599) => codes.push(code),
-                _ => notes.add(
-                    format!("{at}.retryOn"),
-                    format!(
-                        "{other:?} is no condition that is known: nothing is tried again for it"
-                    ),
-                ),
-            },
+        if let Err(reason) = add_condition(&mut retry, condition) {
+            let words = format!("{condition:?} {reason}: nothing is retried for it");
+            notes.add(format!("{at}.retryOn"), words);
         }
     }
-    codes.sort_unstable();
-    codes.dedup();
-    // What is safe is tried again without being asked for.
-    (attempts == 0 || beyond_safe || !codes.is_empty()).then_some(wire::Retry {
-        attempts,
-        codes,
-        backoff,
-    })
+    for codes in [&mut retry.codes, &mut retry.grpc_codes] {
+        codes.sort_unstable();
+        codes.dedup();
+    }
+    Some(retry)
+}
+
+/// Adds one of Envoy's `retry_on` conditions, or a status code.
+fn add_condition(retry: &mut wire::Retry, condition: &str) -> Result<(), &'static str> {
+    if matches!(condition, "reset" | "5xx" | "gateway-error") {
+        retry.except_resets = false;
+    }
+    match condition {
+        // A request that no application can have seen is always retried.
+        "connect-failure" | "refused-stream" | "reset-before-request" => {}
+        "reset" | "retriable-status-codes" | "http3-post-connect-failure" => {}
+        "5xx" => retry.codes.extend(500..=599),
+        "gateway-error" => retry.codes.extend(502..=504),
+        "retriable-4xx" => retry.codes.push(409),
+        "envoy-ratelimited" => retry.rate_limited = true,
+        "cancelled" => retry.grpc_codes.push(1),
+        "deadline-exceeded" => retry.grpc_codes.push(4),
+        "resource-exhausted" => retry.grpc_codes.push(8),
+        "internal" => retry.grpc_codes.push(13),
+        "unavailable" => retry.grpc_codes.push(14),
+        "retriable-headers" => return Err("is not supported"),
+        other => match other.parse() {
+            Ok(code @ 400..=599) => retry.codes.push(code),
+            Ok(_) => return Err("is not a status from 400 to 599"),
+            Err(_) => return Err("is not a known condition"),
+        },
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conditions_have_envoys_meaning() {
+        let grpc = "cancelled,deadline-exceeded,internal,resource-exhausted,unavailable";
+        let cases: [(&str, &[u32], &[u32], bool); 5] = [
+            ("", &[], &[1, 14], true),
+            ("503, retriable-4xx", &[409, 503], &[], true),
+            ("reset", &[], &[], false),
+            ("gateway-error", &[502, 503, 504], &[], false),
+            (grpc, &[], &[1, 4, 8, 13, 14], true),
+        ];
+        for (retry_on, codes, grpc_codes, except_resets) in cases {
+            let wanted = vs::Retries {
+                retry_on: Some(retry_on.to_owned()),
+                ..vs::Retries::default()
+            };
+            let (own, notes) = (&mut Faults::default(), &mut Faults::default());
+            let retry = read(Some(&wanted), "rule", own, notes).expect("a policy");
+            let found = (&*retry.codes, &*retry.grpc_codes, retry.except_resets);
+            assert_eq!(found, (codes, grpc_codes, except_resets), "{retry_on}");
+        }
+    }
 }

@@ -1,0 +1,133 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Retries of requests with a body, and a VirtualService's timeouts on streams.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Response;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Frame;
+use proto::waypoint::{HttpRule, Protocol, Retry, Timeouts, http_backend::Target};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use waypoint::body::{self, AnyBody};
+
+use crate::clients::{http2_client, http2_server, request};
+use crate::harness::{World, answer, soon};
+use crate::rules::{destination, to};
+
+async fn routed(app: SocketAddr, mut rule: HttpRule) -> (World, SocketAddr) {
+    let mut world = World::new().await;
+    let address = world.service("app", &[app]);
+    let (mut backend, mut destination) = (to("app", 1), destination("app"));
+    destination.protocol = Protocol::Grpc.into();
+    backend.target = Some(Target::Destination(destination));
+    rule.backends = vec![backend];
+    world.serve("app", Protocol::Grpc, vec![rule]);
+    (world, address)
+}
+
+/// A body that ends when the function is dropped.
+fn open_body() -> (impl Fn(&'static str), AnyBody) {
+    let (sender, frames) = mpsc::unbounded_channel::<Result<_, Infallible>>();
+    let send = move |text| sender.send(Ok(Frame::data(Bytes::from(text)))).unwrap();
+    (
+        send,
+        body::streamed(StreamBody::new(UnboundedReceiverStream::new(frames))),
+    )
+}
+
+/// Fails every other call with UNAVAILABLE, after reading all of `/unary` or the first frame of a stream. Echoes the rest.
+async fn flaky() -> (World, SocketAddr) {
+    let calls = Arc::new(AtomicUsize::new(0));
+    let app = http2_server(move |mut request| {
+        let fails = calls.fetch_add(1, Ordering::SeqCst).is_multiple_of(2);
+        async move {
+            if !fails {
+                return Response::new(body::streamed(request.into_body()));
+            }
+            while request.frame().await.is_some() && request.uri().path() == "/unary" {}
+            let response = Response::builder().header("grpc-status", 14);
+            response.body(body::empty()).unwrap()
+        }
+    });
+    let retry = Some(Retry {
+        attempts: 1,
+        grpc_codes: vec![14],
+        ..Retry::default()
+    });
+    routed(
+        app.await,
+        HttpRule {
+            retry,
+            ..HttpRule::default()
+        },
+    )
+    .await
+}
+
+#[tokio::test]
+async fn a_body_is_sent_again_up_to_the_limit() {
+    let (world, to) = flaky().await;
+    let mut client = http2_client(&world, to).await;
+    for (size, expected) in [(3, (3, "")), (65536, (65536, "")), (65537, (0, "14"))] {
+        let request = request("/unary", body::text(vec![b'x'; size]));
+        let response = answer(soon(client.send_request(request)).await.unwrap()).await;
+        assert_eq!(
+            (response.body.len(), response.header("grpc-status")),
+            expected
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_stream_goes_on_after_a_retry() {
+    let (world, to) = flaky().await;
+    let (send, body) = open_body();
+    send("before ");
+    let mut client = http2_client(&world, to).await;
+    let response = soon(client.send_request(request("/stream", body))).await;
+    send("after");
+    drop(send);
+    assert_eq!(answer(response.unwrap()).await.body, "before after");
+}
+
+const LIMIT: Duration = Duration::from_millis(300);
+
+#[tokio::test]
+async fn the_timeouts_of_a_virtual_service_start_when_the_request_has_ended() {
+    let limit = Some(LIMIT.try_into().unwrap());
+    for (whole, attempt) in [(limit, None), (None, limit)] {
+        let app = http2_server(|mut request| async move {
+            while request.frame().await.is_some() {}
+            std::future::pending().await
+        });
+        let timeouts = Some(Timeouts {
+            request: whole,
+            backend_request: attempt,
+            spare_streams: true,
+        });
+        let (world, to) = routed(
+            app.await,
+            HttpRule {
+                timeouts,
+                ..HttpRule::default()
+            },
+        )
+        .await;
+        let (send, body) = open_body();
+        let mut client = http2_client(&world, to).await;
+        let mut response = Box::pin(client.send_request(request("/", body)));
+        assert!(
+            tokio::time::timeout(2 * LIMIT, &mut response)
+                .await
+                .is_err()
+        );
+        drop(send);
+        assert_eq!(soon(response).await.unwrap().status(), 504);
+    }
+}
