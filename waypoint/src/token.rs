@@ -15,6 +15,8 @@ mod keys;
 mod places;
 mod verify;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE, URL_SAFE_NO_PAD};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, request};
 use proto::waypoint as wire;
@@ -86,7 +88,7 @@ impl TokenRule {
             of: rule.of.as_str().into(),
             issuer: rule.issuer.as_str().into(),
             audiences: texts(&rule.audiences),
-            keys: Keys::read(&rule.keys, &rule.no_keys),
+            keys: Keys::read(rule),
             places: Places::compile(rule, |name| header("headers", name))?,
             forward: rule.forward,
             payload_header: payload
@@ -189,7 +191,11 @@ impl TokenRule {
             let text = match found {
                 Some(Value::String(text)) => text.clone(),
                 Some(value @ (Value::Number(_) | Value::Bool(_))) => value.to_string(),
-                _ => continue,
+                // As Envoy writes them.
+                Some(value @ (Value::Array(_) | Value::Object(_))) => {
+                    STANDARD.encode(value.to_string())
+                }
+                None | Some(Value::Null) => continue,
             };
             if let Ok(value) = HeaderValue::from_str(&text) {
                 headers.insert(name, value);
@@ -218,6 +224,16 @@ pub fn claim<'c, S: AsRef<str>>(claims: &'c Map<String, Value>, way: &[S]) -> Op
     let first = claims.get(first.as_ref())?;
     rest.iter()
         .try_fold(first, |found, step| found.get(step.as_ref()))
+}
+
+/// Decodes base64url (RFC 4648 §5), with its padding or without.
+fn base64url(text: &str) -> Option<Vec<u8>> {
+    let engine = if text.ends_with('=') {
+        &URL_SAFE
+    } else {
+        &URL_SAFE_NO_PAD
+    };
+    engine.decode(text).ok()
 }
 
 /// A browser's question about cross-origin requests carries no token.

@@ -1,10 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The keys that an issuer signs with. Which algorithm a signature has follows from the key; what a token says of itself
-//! is compared, never believed.
+//! An issuer's JSON Web Key Set (RFC 7517). A key's type, curve and `alg` decide which algorithms it verifies, so a token
+//! cannot have a public key used as a shared secret.
 
-use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, PublicKeyUse};
-use jsonwebtoken::{Algorithm, DecodingKey};
+use aws_lc_rs::signature::{self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey};
+use aws_lc_rs::{hmac, signature::VerificationAlgorithm};
+use proto::waypoint::TokenRule;
 use serde::Deserialize;
+
+use super::base64url;
 
 /// Keys of one set that are kept.
 const MOST: usize = 64;
@@ -18,12 +21,97 @@ pub(super) struct Keys {
     left_out: Box<[String]>,
 }
 
+/// A signature algorithm (RFC 7518 §3.1).
+#[derive(Clone, Copy)]
+pub(super) struct Algorithm<'n> {
+    name: &'n str,
+    scheme: Scheme,
+}
+
+#[derive(Clone, Copy)]
+enum Scheme {
+    Rsa(&'static RsaParameters),
+    /// With the curve's name.
+    Curve(&'static str, &'static dyn VerificationAlgorithm),
+    Hmac(hmac::Algorithm),
+}
+
+impl<'n> Algorithm<'n> {
+    pub(super) fn named(name: &'n str) -> Option<Self> {
+        let scheme = match name {
+            "RS256" => Scheme::Rsa(&signature::RSA_PKCS1_2048_8192_SHA256),
+            "RS384" => Scheme::Rsa(&signature::RSA_PKCS1_2048_8192_SHA384),
+            "RS512" => Scheme::Rsa(&signature::RSA_PKCS1_2048_8192_SHA512),
+            "PS256" => Scheme::Rsa(&signature::RSA_PSS_2048_8192_SHA256),
+            "PS384" => Scheme::Rsa(&signature::RSA_PSS_2048_8192_SHA384),
+            "PS512" => Scheme::Rsa(&signature::RSA_PSS_2048_8192_SHA512),
+            "ES256" => Scheme::Curve("P-256", &signature::ECDSA_P256_SHA256_FIXED),
+            "ES384" => Scheme::Curve("P-384", &signature::ECDSA_P384_SHA384_FIXED),
+            "ES512" => Scheme::Curve("P-521", &signature::ECDSA_P521_SHA512_FIXED),
+            "EdDSA" => Scheme::Curve("Ed25519", &signature::ED25519),
+            "HS256" => Scheme::Hmac(hmac::HMAC_SHA256),
+            "HS384" => Scheme::Hmac(hmac::HMAC_SHA384),
+            "HS512" => Scheme::Hmac(hmac::HMAC_SHA512),
+            _ => return None,
+        };
+        Some(Self { name, scheme })
+    }
+}
+
 /// One key that we can verify with.
-#[derive(Debug)]
 pub(super) struct Key {
     id: Option<String>,
-    pub(super) algorithm: Algorithm,
-    pub(super) key: DecodingKey,
+    /// `None`: any algorithm of its type.
+    algorithm: Option<String>,
+    material: Material,
+}
+
+enum Material {
+    Rsa(RsaPublicKeyComponents<Vec<u8>>),
+    Curve { name: String, point: Vec<u8> },
+    Secret(zeroize::Zeroizing<Vec<u8>>),
+}
+
+impl std::fmt::Debug for Key {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Key")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Key {
+    fn is_for(&self, algorithm: Algorithm<'_>) -> bool {
+        let is_of_type = match (&self.material, algorithm.scheme) {
+            (Material::Rsa(_), Scheme::Rsa(_)) | (Material::Secret(_), Scheme::Hmac(_)) => true,
+            (Material::Curve { name, .. }, Scheme::Curve(curve, _)) => name == curve,
+            _ => false,
+        };
+        is_of_type
+            && self
+                .algorithm
+                .as_ref()
+                .is_none_or(|own| own == algorithm.name)
+    }
+
+    pub(super) fn verifies(
+        &self,
+        algorithm: Algorithm<'_>,
+        message: &[u8],
+        signature: &[u8],
+    ) -> bool {
+        let verified = match (&self.material, algorithm.scheme) {
+            (Material::Rsa(key), Scheme::Rsa(scheme)) => key.verify(scheme, message, signature),
+            (Material::Curve { point, .. }, Scheme::Curve(_, scheme)) => {
+                UnparsedPublicKey::new(scheme, point).verify(message, signature)
+            }
+            (Material::Secret(secret), Scheme::Hmac(scheme)) => {
+                hmac::verify(&hmac::Key::new(scheme, secret), message, signature)
+            }
+            _ => return false,
+        };
+        verified.is_ok()
+    }
 }
 
 #[derive(Deserialize)]
@@ -32,17 +120,17 @@ struct KeySet {
 }
 
 impl Keys {
-    /// Reads each key on its own, so that one that is odd doesn't void the set. `missing` says why there is no set.
-    pub(super) fn read(text: &str, missing: &str) -> Self {
+    /// Reads each key on its own, so that one that is odd doesn't void the set.
+    pub(super) fn read(rule: &TokenRule) -> Self {
         let none = |problem: String| Self {
             keys: Box::default(),
             problem: problem.into(),
             left_out: Box::default(),
         };
-        if !missing.is_empty() {
-            return none(missing.to_owned());
+        if !rule.no_keys.is_empty() {
+            return none(rule.no_keys.clone());
         }
-        let set: KeySet = match serde_json::from_str(text) {
+        let set: KeySet = match serde_json::from_str(&rule.keys) {
             Ok(set) => set,
             Err(error) => return none(format!("not a key set: {error}")),
         };
@@ -50,7 +138,15 @@ impl Keys {
         let mut odd = Vec::new();
         let held = set.keys.len();
         for (index, value) in set.keys.into_iter().take(MOST).enumerate() {
-            match key(value) {
+            match key(&value) {
+                Ok(Key {
+                    material: Material::Secret(_),
+                    ..
+                }) if !rule.inline_keys => {
+                    odd.push(format!(
+                        "keys[{index}]: a shared secret that can be fetched proves nothing"
+                    ));
+                }
                 Ok(key) => keys.push(key),
                 Err(reason) => odd.push(format!("keys[{index}]: {reason}")),
             }
@@ -84,7 +180,7 @@ impl Keys {
     /// says otherwise.
     pub(super) fn fitting<'k>(
         &'k self,
-        algorithm: Algorithm,
+        algorithm: Algorithm<'k>,
         id: Option<&'k str>,
     ) -> impl Iterator<Item = &'k Key> {
         self.keys.iter().filter(move |key| {
@@ -92,58 +188,66 @@ impl Keys {
                 (Some(known), Some(asked)) => known == asked,
                 _ => true,
             };
-            named && key.algorithm == algorithm
+            named && key.is_for(algorithm)
         })
     }
 }
 
-fn key(value: serde_json::Value) -> Result<Key, String> {
-    let jwk: Jwk = serde_json::from_value(value).map_err(|error| error.to_string())?;
-    if let Some(usage) = &jwk.common.public_key_use
-        && *usage != PublicKeyUse::Signature
-    {
+fn key(jwk: &serde_json::Value) -> Result<Key, String> {
+    let text = |field: &str| match &jwk[field] {
+        serde_json::Value::Null => Ok(None),
+        serde_json::Value::String(text) => Ok(Some(text.as_str()).filter(|text| !text.is_empty())),
+        _ => Err(format!("{field} is not a string")),
+    };
+    let bytes = |field: &str| {
+        let bytes = text(field)?
+            .and_then(base64url)
+            .filter(|bytes| !bytes.is_empty());
+        bytes.ok_or_else(|| format!("{field} is missing or not base64url"))
+    };
+    // Some issuers write a number with a leading zero, and some leave out those of a coordinate.
+    let number = |field: &str, width: usize| {
+        let digits: Vec<_> = bytes(field)?
+            .into_iter()
+            .skip_while(|byte| *byte == 0)
+            .collect();
+        Ok::<_, String>([vec![0; width.saturating_sub(digits.len())], digits].concat())
+    };
+    if text("use")?.is_some_and(|usage| usage != "sig") {
         return Err("is not meant for signatures".to_owned());
     }
-    let algorithm = algorithm(&jwk)?;
-    let key = DecodingKey::from_jwk(&jwk).map_err(|error| error.to_string())?;
-    Ok(Key {
-        id: jwk.common.key_id,
-        algorithm,
-        key,
-    })
-}
-
-/// The one algorithm that signatures of this key have; RS256 of an RSA key that says nothing, as everywhere.
-fn algorithm(jwk: &Jwk) -> Result<Algorithm, String> {
-    let stated = jwk.common.key_algorithm;
-    let by_type = match &jwk.algorithm {
-        AlgorithmParameters::EllipticCurve(key) => match key.curve {
-            EllipticCurve::P256 => Algorithm::ES256,
-            EllipticCurve::P384 => Algorithm::ES384,
-            ref other => return Err(format!("curve {other:?} is not supported")),
-        },
-        AlgorithmParameters::OctetKeyPair(key) => match key.curve {
-            EllipticCurve::Ed25519 => Algorithm::EdDSA,
-            ref other => return Err(format!("curve {other:?} is not supported")),
-        },
-        AlgorithmParameters::RSA(_) => {
-            return Ok(match stated {
-                None | Some(KeyAlgorithm::RS256) => Algorithm::RS256,
-                Some(KeyAlgorithm::RS384) => Algorithm::RS384,
-                Some(KeyAlgorithm::RS512) => Algorithm::RS512,
-                Some(KeyAlgorithm::PS256) => Algorithm::PS256,
-                Some(KeyAlgorithm::PS384) => Algorithm::PS384,
-                Some(KeyAlgorithm::PS512) => Algorithm::PS512,
-                Some(other) => return Err(format!("algorithm {other} is none of an RSA key")),
-            });
-        }
-        AlgorithmParameters::OctetKey(_) => return Err("a shared secret proves nothing".to_owned()),
-        _ => return Err("its type is not supported".to_owned()),
+    let (kind, curve) = (
+        text("kty")?.unwrap_or_default(),
+        text("crv")?.unwrap_or_default(),
+    );
+    let on_curve = |point| Material::Curve {
+        name: curve.to_owned(),
+        point,
     };
-    match stated {
-        Some(stated) if stated.to_string() != format!("{by_type:?}") => {
-            Err(format!("algorithm {stated} is none of its curve"))
+    let uncompressed =
+        |width| Ok::<_, String>([vec![4], number("x", width)?, number("y", width)?].concat());
+    let material = match (kind, curve) {
+        ("RSA", _) => Material::Rsa(RsaPublicKeyComponents {
+            n: number("n", 0)?,
+            e: number("e", 0)?,
+        }),
+        ("EC", "P-256") => on_curve(uncompressed(32)?),
+        ("EC", "P-384") => on_curve(uncompressed(48)?),
+        ("EC", "P-521") => on_curve(uncompressed(66)?),
+        ("OKP", "Ed25519") => on_curve(bytes("x")?),
+        ("EC" | "OKP", _) => return Err(format!("curve {curve:?} is not supported")),
+        ("oct", _) => Material::Secret(bytes("k")?.into()),
+        _ => return Err(format!("key type {kind:?} is not supported")),
+    };
+    let key = Key {
+        id: text("kid")?.map(str::to_owned),
+        algorithm: text("alg")?.map(str::to_owned),
+        material,
+    };
+    match &key.algorithm {
+        Some(name) if !Algorithm::named(name).is_some_and(|stated| key.is_for(stated)) => {
+            Err(format!("algorithm {name:?} does not fit the key"))
         }
-        _ => Ok(by_type),
+        _ => Ok(key),
     }
 }

@@ -1,5 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
+use aws_lc_rs::signature::{self, KeyPair as _};
+use aws_lc_rs::{hmac, rand::SystemRandom, rsa};
 use http::Request;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
@@ -80,7 +82,8 @@ fn refused(rules: &[wire::TokenRule], token: &str) -> Option<BadToken> {
 #[test]
 fn a_good_token_gives_its_claims_and_ends_here_unless_it_is_to_go_on() {
     let issuer = Issuer::new("https://a");
-    let token = issuer.token(json!({"scope": "read write", "realm": {"level": 3}}));
+    let token =
+        issuer.token(json!({"scope": "read write", "realm": {"level": 3}, "groups": ["a", "b"]}));
     let mut head = bearing(&token);
     let accepted = judge(&[issuer.rule()], &mut head).unwrap().unwrap();
     assert_eq!(accepted.claims["sub"], "me");
@@ -92,7 +95,8 @@ fn a_good_token_gives_its_claims_and_ends_here_unless_it_is_to_go_on() {
         claim_headers: [
             ("x-level", "realm.level"),
             ("x-sub", "sub"),
-            ("x-none", "realm"),
+            ("x-none", "absent"),
+            ("x-groups", "groups"),
         ]
         .map(|(header, claim)| wire::ClaimHeader {
             header: header.into(),
@@ -111,6 +115,7 @@ fn a_good_token_gives_its_claims_and_ends_here_unless_it_is_to_go_on() {
         (said("x-level"), said("x-sub"), said("x-none")),
         (Some("3"), Some("me"), None)
     );
+    assert_eq!(said("x-groups"), Some(&*STANDARD.encode(r#"["a","b"]"#)));
     // What tokens would say, nobody else can.
     let mut without = head_with_claims();
     assert!(judge(&[rule], &mut without).unwrap().is_none());
@@ -302,4 +307,92 @@ fn of_several_rules_one_good_token_is_enough_and_a_bad_one_alone_is_refused() {
             .insert(HeaderName::from_static(name), HeaderValue::from_static("x"));
     }
     assert!(judge(&rules, &mut preflight).unwrap().is_none());
+}
+
+/// Judges a token with this algorithm against one inline key. Header and payload are padded.
+fn refused_by(jwk: &Value, algorithm: &str, sign: impl Fn(&[u8]) -> Vec<u8>) -> Option<BadToken> {
+    let header = URL_SAFE.encode(json!({"alg": algorithm}).to_string());
+    let signed = format!("{header}.{}", URL_SAFE.encode(r#"{"iss":"a"}"#));
+    let rule = wire::TokenRule {
+        keys: json!({"keys": [jwk]}).to_string(),
+        inline_keys: true,
+        ..wire::TokenRule::default()
+    };
+    let signature = URL_SAFE.encode(sign(signed.as_bytes()));
+    refused(&[rule], &format!("{signed}.{signature}"))
+}
+
+#[test]
+fn an_rsa_key_verifies_every_rsa_algorithm_unless_it_names_one() {
+    let key = rsa::KeyPair::generate(rsa::KeySize::Rsa2048).unwrap();
+    let modulus = key.public_key().modulus();
+    let modulus = [&[0], modulus.big_endian_without_leading_zero()].concat();
+    let mut jwk = json!({"kty": "RSA", "n": URL_SAFE.encode(modulus), "e": "AQAB"});
+    let with = |scheme: &'static dyn signature::RsaEncoding| {
+        let key = &key;
+        move |message: &[u8]| {
+            let mut signature = vec![0; 256];
+            key.sign(scheme, &SystemRandom::new(), message, &mut signature)
+                .unwrap();
+            signature
+        }
+    };
+    let (rs512, ps256) = (
+        with(&signature::RSA_PKCS1_SHA512),
+        with(&signature::RSA_PSS_SHA256),
+    );
+    assert_eq!(refused_by(&jwk, "RS512", rs512), None);
+    assert_eq!(refused_by(&jwk, "PS256", ps256), None);
+    assert_eq!(refused_by(&jwk, "RS256", ps256), Some(BadToken::Signature));
+    assert_eq!(refused_by(&jwk, "HS256", ps256), Some(BadToken::NoKey));
+    jwk["alg"] = "RS256".into();
+    assert_eq!(refused_by(&jwk, "RS512", rs512), Some(BadToken::NoKey));
+}
+
+#[test]
+fn es512_eddsa_and_inline_secrets_are_verified() {
+    let key =
+        signature::EcdsaKeyPair::generate(&signature::ECDSA_P521_SHA512_FIXED_SIGNING).unwrap();
+    let (x, y) = key.public_key().as_ref()[1..].split_at(66);
+    let jwk =
+        json!({"kty": "EC", "crv": "P-521", "x": URL_SAFE.encode(x), "y": URL_SAFE.encode(y)});
+    let sign = |message: &[u8]| {
+        key.sign(&SystemRandom::new(), message)
+            .unwrap()
+            .as_ref()
+            .to_vec()
+    };
+    assert_eq!(refused_by(&jwk, "ES512", sign), None);
+    assert_eq!(refused_by(&jwk, "ES256", sign), Some(BadToken::NoKey));
+
+    let key = signature::Ed25519KeyPair::generate().unwrap();
+    let jwk = json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE.encode(key.public_key())});
+    assert_eq!(
+        refused_by(&jwk, "EdDSA", |message| key.sign(message).as_ref().to_vec()),
+        None
+    );
+
+    let jwk = json!({"kty": "oct", "k": URL_SAFE.encode("secret")});
+    for (secret, why) in [("secret", None), ("other", Some(BadToken::Signature))] {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
+        let sign = |message: &[u8]| hmac::sign(&key, message).as_ref().to_vec();
+        assert_eq!(refused_by(&jwk, "HS256", sign), why);
+    }
+}
+
+#[test]
+fn base64url_is_read_exactly() {
+    for (text, bytes) in [
+        ("", Some(&b""[..])),
+        ("Zg", Some(b"f")),
+        ("Zg==", Some(b"f")),
+        ("Zm9v", Some(b"foo")),
+        ("-_8", Some(b"\xfb\xff")),
+        ("Z", None),
+        ("Zh", None),
+        ("Zg=", None),
+        ("+/8", None),
+    ] {
+        assert_eq!(base64url(text).as_deref(), bytes, "{text}");
+    }
 }

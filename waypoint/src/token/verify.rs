@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Whether one token is good for one rule.
 
-use jsonwebtoken::{Algorithm, Validation, decode};
 use serde_json::{Map, Value};
 
-use super::TokenRule;
+use super::keys::Algorithm;
+use super::{TokenRule, base64url};
 
 /// The longest token that is looked at.
 const LONGEST: usize = 16 << 10;
@@ -60,14 +60,15 @@ pub(super) fn verify(
     else {
         return Err(BadToken::Form);
     };
-    let header = decoded(header).and_then(|bytes| object(&bytes));
+    let signed = &token.as_bytes()[..header.len() + 1 + payload.len()];
+    let header = base64url(header).and_then(|bytes| object(&bytes));
     let header = header.ok_or(BadToken::Header)?;
     let algorithm = header.get("alg").and_then(Value::as_str);
-    let algorithm = algorithm.and_then(|name| name.parse::<Algorithm>().ok());
+    let algorithm = algorithm.and_then(Algorithm::named);
     let algorithm = algorithm.ok_or(BadToken::Algorithm)?;
-    let payload = decoded(payload).ok_or(BadToken::PayloadEncoding)?;
+    let payload = base64url(payload).ok_or(BadToken::PayloadEncoding)?;
     let claims = object(&payload).ok_or(BadToken::Payload)?;
-    decoded(signature).ok_or(BadToken::SignatureEncoding)?;
+    let signature = base64url(signature).ok_or(BadToken::SignatureEncoding)?;
 
     let issuer = claims.get("iss").and_then(Value::as_str);
     if !rule.issuer.is_empty() && issuer != Some(&*rule.issuer) {
@@ -93,10 +94,10 @@ pub(super) fn verify(
     let id = header.get("kid").and_then(Value::as_str);
     let mut why = BadToken::NoKey;
     for key in rule.keys.fitting(algorithm, id) {
-        match decode::<Value>(token, &key.key, &signature_only(key.algorithm)) {
-            Ok(_) => return Ok(claims),
-            Err(_) => why = BadToken::Signature,
+        if key.verifies(algorithm, signed, &signature) {
+            return Ok(claims);
         }
+        why = BadToken::Signature;
     }
     Err(why)
 }
@@ -110,63 +111,9 @@ fn is_for(claims: &Map<String, Value>, audiences: &[Box<str>]) -> bool {
     }
 }
 
-fn signature_only(algorithm: Algorithm) -> Validation {
-    let mut validation = Validation::new(algorithm);
-    validation.required_spec_claims.clear();
-    validation.validate_exp = false;
-    validation.validate_nbf = false;
-    validation.validate_aud = false;
-    validation
-}
-
 fn object(bytes: &[u8]) -> Option<Map<String, Value>> {
     match serde_json::from_slice(bytes) {
         Ok(Value::Object(object)) => Some(object),
         _ => None,
-    }
-}
-
-/// Base64url without padding (RFC 4648 §5), and with no bits left over.
-fn decoded(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len() * 3 / 4);
-    let (mut held, mut bits) = (0_u32, 0);
-    for letter in text.bytes() {
-        let value = match letter {
-            b'A'..=b'Z' => letter - b'A',
-            b'a'..=b'z' => letter - b'a' + 26,
-            b'0'..=b'9' => letter - b'0' + 52,
-            b'-' => 62,
-            b'_' => 63,
-            _ => return None,
-        };
-        held = held << 6 | u32::from(value);
-        bits += 6;
-        if bits >= 8 {
-            bits -= 8;
-            bytes.push((held >> bits & 0xff) as u8);
-        }
-    }
-    (text.len() % 4 != 1 && held & ((1 << bits) - 1) == 0).then_some(bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn base64url_is_read_exactly() {
-        for (text, bytes) in [
-            ("", Some(&b""[..])),
-            ("Zg", Some(b"f")),
-            ("Zm8", Some(b"fo")),
-            ("Zm9v", Some(b"foo")),
-            ("-_8", Some(b"\xfb\xff")),
-            ("Z", None),
-            ("Zh", None),
-            ("Zg==", None),
-            ("+/8", None),
-        ] {
-            assert_eq!(decoded(text).as_deref(), bytes, "{text}");
-        }
     }
 }
