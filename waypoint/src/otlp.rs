@@ -13,10 +13,11 @@ use std::time::Duration;
 use hbone::wire::{Authority, ConnectRequest};
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use ops::export::{Deliver, Exporter};
+use ops::export::Exporter;
 use ops::metrics::Metrics;
 use ops::workers::WorkerId;
 use proto::opentelemetry::proto as otlp;
+use proxy_core::otlp::Client;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::{Channel, Endpoint};
 
@@ -29,8 +30,6 @@ use crate::telemetry::Collector;
 use crate::upstream::{self, Upstream};
 use crate::waypoint::Waypoint;
 
-use otlp::collector::logs::v1::{self as logs_service, logs_service_client::LogsServiceClient};
-use otlp::collector::trace::v1::{self as trace_service, trace_service_client::TraceServiceClient};
 use otlp::{common, logs, resource, trace};
 
 /// How long a collector may take to answer.
@@ -60,7 +59,7 @@ pub fn run(waypoint: &Arc<Waypoint>, worker: WorkerId) -> impl Future<Output = (
     let resource = this(&waypoint.own);
     // Not held: its end is this task's end.
     let waypoint = Arc::downgrade(waypoint);
-    let open = move |to: &Arc<Collector>| Lane {
+    let open = move |to: &Arc<Collector>| Client {
         channel: channel_to(&waypoint, worker, to),
         resource: resource.clone(),
     };
@@ -69,52 +68,6 @@ pub fn run(waypoint: &Arc<Waypoint>, worker: WorkerId) -> impl Future<Output = (
             tokio::join!(spans.run(&open), records.run(&open));
         }
     }
-}
-
-/// The way to a collector.
-struct Lane {
-    channel: Channel,
-    resource: resource::v1::Resource,
-}
-
-impl Deliver<trace::v1::Span> for Lane {
-    async fn deliver(&mut self, spans: Vec<trace::v1::Span>) -> Result<(), String> {
-        let request = trace_service::ExportTraceServiceRequest {
-            resource_spans: vec![trace::v1::ResourceSpans {
-                resource: Some(self.resource.clone()),
-                scope_spans: vec![trace::v1::ScopeSpans { spans }],
-            }],
-        };
-        let mut client = TraceServiceClient::new(self.channel.clone());
-        let answer = client.export(request).await;
-        answer.map(|_| ()).map_err(|status| words(&status))
-    }
-}
-
-impl Deliver<logs::v1::LogRecord> for Lane {
-    async fn deliver(&mut self, log_records: Vec<logs::v1::LogRecord>) -> Result<(), String> {
-        let request = logs_service::ExportLogsServiceRequest {
-            resource_logs: vec![logs::v1::ResourceLogs {
-                resource: Some(self.resource.clone()),
-                scope_logs: vec![logs::v1::ScopeLogs { log_records }],
-            }],
-        };
-        let mut client = LogsServiceClient::new(self.channel.clone());
-        let answer = client.export(request).await;
-        answer.map(|_| ()).map_err(|status| words(&status))
-    }
-}
-
-/// Why it failed; what failed beneath says more than "transport error".
-fn words(status: &tonic::Status) -> String {
-    let mut words = format!("{:?}: {}", status.code(), status.message());
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        words.push_str(": ");
-        words.push_str(&error.to_string());
-        cause = error.source();
-    }
-    words
 }
 
 /// Who tells it.

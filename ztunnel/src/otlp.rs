@@ -13,8 +13,9 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use mesh::balance::{Address, choose_address, draw, permitted, preferred};
 use mesh::{NoEndpoint, PortRule, Seen, Workload};
-use ops::export::{Deliver, Outgoing};
+use ops::export::Outgoing;
 use proto::opentelemetry::proto as otlp;
+use proxy_core::otlp::Client;
 use spiffe::{SpiffeId, TrustDomain};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
@@ -25,9 +26,8 @@ use crate::mesh_state::MeshState;
 use crate::record::Labels;
 use crate::telling::Collector;
 
-use otlp::collector::logs::v1::{ExportLogsServiceRequest, logs_service_client::LogsServiceClient};
 use otlp::common::v1::{AnyValue, KeyValue, any_value::Value};
-use otlp::logs::v1::{LogRecord, ResourceLogs, ScopeLogs};
+use otlp::logs::v1::LogRecord;
 use otlp::resource::v1::Resource;
 
 /// How long a collector may take to answer.
@@ -45,33 +45,11 @@ pub struct Finder {
 /// Sends what is left, for as long as the process lives.
 pub async fn run(outgoing: Outgoing<Arc<Collector>, LogRecord>, finder: Finder, node: &Node) {
     let resource = this(node);
-    let open = |to: &Arc<Collector>| Lane {
+    let open = |to: &Arc<Collector>| Client {
         channel: channel_to(finder.clone(), Arc::clone(to)),
         resource: resource.clone(),
     };
     outgoing.run(open).await;
-}
-
-struct Lane {
-    channel: Channel,
-    resource: Resource,
-}
-
-impl Deliver<LogRecord> for Lane {
-    async fn deliver(&mut self, log_records: Vec<LogRecord>) -> Result<(), String> {
-        let request = ExportLogsServiceRequest {
-            resource_logs: vec![ResourceLogs {
-                resource: Some(self.resource.clone()),
-                scope_logs: vec![ScopeLogs { log_records }],
-            }],
-        };
-        let mut client = LogsServiceClient::new(self.channel.clone());
-        let answer = client.export(request).await;
-        answer.map(|_| ()).map_err(|status| {
-            let cause = std::error::Error::source(&status).map(ToString::to_string);
-            format!("{}: {}", status.message(), cause.unwrap_or_default())
-        })
-    }
 }
 
 fn channel_to(finder: Finder, to: Arc<Collector>) -> Channel {
@@ -238,7 +216,7 @@ mod tests {
     use ops::export::Exporter;
     use ops::metrics::Metrics;
     use otlp::collector::logs::v1::{
-        ExportLogsServiceResponse,
+        ExportLogsPartialSuccess, ExportLogsServiceRequest, ExportLogsServiceResponse,
         logs_service_server::{LogsService, LogsServiceServer},
     };
     use tokio::net::TcpListener;
@@ -248,7 +226,7 @@ mod tests {
     use super::*;
     use crate::record::{End, Reporter, Security};
 
-    /// A collector that keeps what it is told.
+    /// A collector that keeps each request, and reports one record of it as rejected.
     struct Taking(mpsc::UnboundedSender<ExportLogsServiceRequest>);
 
     #[tonic::async_trait]
@@ -258,7 +236,12 @@ mod tests {
             request: Request<ExportLogsServiceRequest>,
         ) -> Result<Response<ExportLogsServiceResponse>, Status> {
             self.0.send(request.into_inner()).expect("is read");
-            Ok(Response::new(ExportLogsServiceResponse {}))
+            Ok(Response::new(ExportLogsServiceResponse {
+                partial_success: Some(ExportLogsPartialSuccess {
+                    rejected_log_records: 1,
+                    error_message: "too old".to_owned(),
+                }),
+            }))
         }
     }
 
@@ -364,14 +347,16 @@ mod tests {
         let labels = labels();
         // Nobody knows it yet.
         exporter.tell(Arc::clone(&to), record(&ended(&labels)));
-        let dropped = || metrics.counters("culvert_telemetry_dropped_total");
-        let is_dropped = async {
-            while dropped().values().all(|count| *count == 0) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+        let until_one = async |name: &str| {
+            let counted = async {
+                while metrics.counters(name).values().all(|count| *count == 0) {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            };
+            let counted = tokio::time::timeout(Duration::from_secs(60), counted);
+            counted.await.expect(name);
         };
-        let is_dropped = tokio::time::timeout(Duration::from_secs(60), is_dropped);
-        is_dropped.await.expect("counted");
+        until_one("culvert_telemetry_retries_total").await;
         // Somebody else may have that address here.
         serves(&mesh, address, "elsewhere");
         assert_eq!(
@@ -382,6 +367,7 @@ mod tests {
         exporter.tell(to, record(&ended(&labels)));
         let told = tokio::time::timeout(Duration::from_secs(60), told.recv()).await;
         let told = told.expect("in time").expect("told");
+        until_one("culvert_telemetry_dropped_total").await;
         let of = &told.resource_logs[0];
         let resource = of.resource.as_ref().expect("there");
         assert_eq!(

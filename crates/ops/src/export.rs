@@ -3,14 +3,14 @@
 //!
 //! ```text
 //!  any thread: tell ─► queue ─► Outgoing::run ─► a queue and a task for each destination ─► Deliver
-//!               full: dropped                     full, or too many: dropped                failed: dropped
+//!               full: dropped                     full, or too many: dropped                failed: retried, then dropped
 //! ```
 //!
 //! Whoever tells something never waits, and a destination that is slow or away costs its own items and nobody else's.
 //! What is dropped is counted, by reason.
 
 use std::collections::HashMap;
-use std::hash::Hash;
+use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::time::Duration;
 
 use metrics::Counter;
@@ -36,10 +36,20 @@ const GATHER: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a destination is remembered that is told nothing.
 const IDLE: Duration = Duration::from_secs(300);
+/// How often a batch is sent at most.
+const ATTEMPTS: u32 = 4;
+/// The longest wait before the first retry. It doubles with each further one.
+const BACKOFF: Duration = Duration::from_secs(1);
+/// A batch is dropped if its destination asks for a longer wait.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 const TAKEN: (&str, &str) = (
     "culvert_telemetry_exported_total",
     "Spans and log records that a collector has taken (unstable)",
+);
+const RETRIES: (&str, &str) = (
+    "culvert_telemetry_retries_total",
+    "Batches of spans or log records that were sent again after a temporary failure (unstable)",
 );
 const DROPPED: (&str, &str) = (
     "culvert_telemetry_dropped_total",
@@ -48,8 +58,32 @@ const DROPPED: (&str, &str) = (
 
 /// Takes what is for one destination.
 pub trait Deliver<T>: Send + 'static {
-    /// Sends a batch; what fails is not sent again.
-    fn deliver(&mut self, batch: Vec<T>) -> impl Future<Output = Result<(), String>> + Send;
+    /// Sends a batch once.
+    fn deliver(&mut self, batch: Vec<T>) -> impl Future<Output = Response> + Send;
+}
+
+/// The result of sending a batch.
+#[derive(Debug)]
+pub enum Response {
+    /// The destination took the batch. Items that it rejected are not sent again.
+    Accepted {
+        /// How many items it rejected.
+        rejected: usize,
+        /// Its reason or warning; may be empty.
+        message: String,
+    },
+    /// A temporary failure.
+    Retry {
+        /// What failed.
+        error: String,
+        /// The least time to wait before the next attempt.
+        delay: Duration,
+    },
+    /// A permanent failure.
+    Rejected {
+        /// What failed.
+        error: String,
+    },
 }
 
 /// Where items of one kind are left; `K` is a destination.
@@ -82,7 +116,7 @@ impl Counts {
 impl<K, T> Exporter<K, T> {
     /// One for items of this kind, in the words of metrics: `traces`, `logs`.
     pub fn new(signal: &'static str, metrics: Metrics) -> Self {
-        for (name, help) in [TAKEN, DROPPED] {
+        for (name, help) in [TAKEN, RETRIES, DROPPED] {
             metrics.describe(name, help);
         }
         let (queue, queued) = mpsc::channel(QUEUE);
@@ -110,7 +144,7 @@ impl<K, T> Exporter<K, T> {
 impl<K, T> Outgoing<K, T>
 where
     K: Hash + Eq + Clone + std::fmt::Display + Send + 'static,
-    T: Send + 'static,
+    T: Clone + Send + Sync + 'static,
 {
     /// Sends all, for as long as there is somebody to tell something; `open` makes what a destination is reached by.
     pub async fn run<D: Deliver<T>>(mut self, open: impl Fn(&K) -> D) {
@@ -139,7 +173,7 @@ where
 }
 
 /// Sends what is for one destination, until there was nothing for a while.
-async fn carry<T: Send, D: Deliver<T>>(
+async fn carry<T: Clone + Send + Sync, D: Deliver<T>>(
     to: String,
     mut items: mpsc::Receiver<T>,
     mut way: D,
@@ -147,6 +181,7 @@ async fn carry<T: Send, D: Deliver<T>>(
 ) {
     let signal = counts.signal;
     let taken = counts.metrics.counter(TAKEN.0, &[("signal", signal)]);
+    let retries = counts.metrics.counter(RETRIES.0, &[("signal", signal)]);
     let mut batch = Vec::new();
     loop {
         match timeout(IDLE, items.recv_many(&mut batch, BATCH)).await {
@@ -167,18 +202,54 @@ async fn carry<T: Send, D: Deliver<T>>(
             }
         }
         let count = batch.len();
-        let sending = timeout(PATIENCE, way.deliver(std::mem::take(&mut batch)));
-        let sent = sending.await;
-        match sent.unwrap_or_else(|_| Err(format!("no answer within {PATIENCE:?}"))) {
-            Ok(()) => taken.increment(count as u64),
-            Err(error) => {
-                counts.dropped("collector").increment(count as u64);
-                warn!(
-                    signal,
-                    collector = to,
-                    error,
-                    "telemetry was dropped: the collector did not take it"
-                );
+        let (dropped, error) = send(&mut way, &std::mem::take(&mut batch), &retries).await;
+        taken.increment((count - dropped) as u64);
+        if dropped > 0 {
+            counts.dropped("collector").increment(dropped as u64);
+            warn!(
+                signal,
+                collector = to,
+                dropped,
+                error,
+                "telemetry was dropped: the collector did not take it"
+            );
+        } else if !error.is_empty() {
+            warn!(
+                signal,
+                collector = to,
+                warning = error,
+                "the collector sent a warning"
+            );
+        }
+    }
+}
+
+/// Sends a batch, with retries. Returns how many items were dropped, and the destination's message.
+async fn send<T: Clone + Sync>(
+    way: &mut impl Deliver<T>,
+    batch: &[T],
+    retries: &Counter,
+) -> (usize, String) {
+    let mut attempt = 1;
+    loop {
+        let response = timeout(PATIENCE, way.deliver(batch.to_vec())).await;
+        let response = response.unwrap_or_else(|_| Response::Retry {
+            error: format!("no answer within {PATIENCE:?}"),
+            delay: Duration::ZERO,
+        });
+        match response {
+            Response::Accepted { rejected, message } => {
+                return (rejected.min(batch.len()), message);
+            }
+            Response::Retry { delay, .. } if attempt < ATTEMPTS && delay <= MAX_RETRY_DELAY => {
+                let percent = 50 + RandomState::new().hash_one(attempt) % 51;
+                let backoff = BACKOFF * (1 << (attempt - 1)) * percent as u32 / 100;
+                sleep(backoff.max(delay)).await;
+                retries.increment(1);
+                attempt += 1;
+            }
+            Response::Retry { error, .. } | Response::Rejected { error } => {
+                return (batch.len(), error);
             }
         }
     }
@@ -200,14 +271,20 @@ mod tests {
     }
 
     impl Deliver<u32> for Way {
-        async fn deliver(&mut self, batch: Vec<u32>) -> Result<(), String> {
+        async fn deliver(&mut self, batch: Vec<u32>) -> Response {
+            let error = "it is broken".to_owned();
             match self.name {
-                "slow" => std::future::pending().await,
-                "broken" => Err("it is broken".to_owned()),
-                name => {
-                    self.got.lock().push((name, batch));
-                    Ok(())
-                }
+                "slow" => return std::future::pending().await,
+                "broken" => return Response::Rejected { error },
+                name => self.got.lock().push((name, batch)),
+            }
+            if self.name == "throttling" && self.got.lock().len() == 1 {
+                let delay = Duration::from_secs(20);
+                return Response::Retry { error, delay };
+            }
+            Response::Accepted {
+                rejected: usize::from(self.name == "partial"),
+                message: String::new(),
             }
         }
     }
@@ -282,8 +359,34 @@ mod tests {
         assert_eq!(*world.got.lock(), [("a", vec![1])]);
         assert_eq!(world.dropped("collector"), 1);
         assert!(world.dropped("queue") > 0);
-        sleep(PATIENCE).await;
+        sleep(PATIENCE * (ATTEMPTS + 1)).await;
         assert!(world.dropped("collector") > 1, "it was given up");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_waits_for_the_delay_that_the_collector_asks_for() {
+        let world = world();
+        world.run();
+        world.exporter.tell("throttling", 1);
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(world.got.lock().len(), 1);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(*world.got.lock(), vec![("throttling", vec![1]); 2]);
+        assert_eq!(world.dropped("collector"), 0);
+        assert_eq!(world.metrics.counters(RETRIES.0)["signal=\"logs\""], 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_partial_success_is_counted_and_not_retried() {
+        let world = world();
+        world.run();
+        for number in 0..3 {
+            world.exporter.tell("partial", number);
+        }
+        sleep(MAX_RETRY_DELAY).await;
+        assert_eq!(world.got.lock().len(), 1);
+        assert_eq!(world.dropped("collector"), 1);
+        assert_eq!(world.metrics.counters(TAKEN.0)["signal=\"logs\""], 2);
     }
 
     #[tokio::test(start_paused = true)]

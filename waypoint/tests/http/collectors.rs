@@ -27,7 +27,7 @@ impl traces::trace_service_server::TraceService for Taking<traces::ExportTraceSe
         request: tonic::Request<traces::ExportTraceServiceRequest>,
     ) -> Result<Response<traces::ExportTraceServiceResponse>, Status> {
         self.0.send(request.into_inner()).unwrap();
-        Ok(Response::new(traces::ExportTraceServiceResponse {}))
+        Ok(Response::new(traces::ExportTraceServiceResponse::default()))
     }
 }
 
@@ -38,7 +38,7 @@ impl logs::logs_service_server::LogsService for Taking<logs::ExportLogsServiceRe
         request: tonic::Request<logs::ExportLogsServiceRequest>,
     ) -> Result<Response<logs::ExportLogsServiceResponse>, Status> {
         self.0.send(request.into_inner()).unwrap();
-        Ok(Response::new(logs::ExportLogsServiceResponse {}))
+        Ok(Response::new(logs::ExportLogsServiceResponse::default()))
     }
 }
 

@@ -1,0 +1,159 @@
+// SPDX-License-Identifier: Apache-2.0
+//! OTLP/gRPC client: sends a batch of spans or log records and classifies the response as the OTLP specification requires.
+//! [`ops::export`] queues, retries and counts.
+
+use std::error::Error as _;
+use std::time::Duration;
+
+use ops::export::{Deliver, Response};
+use prost::Message;
+use proto::opentelemetry::proto::collector::logs::v1::{
+    ExportLogsServiceRequest, logs_service_client::LogsServiceClient,
+};
+use proto::opentelemetry::proto::collector::trace::v1::{
+    ExportTraceServiceRequest, trace_service_client::TraceServiceClient,
+};
+use proto::opentelemetry::proto::logs::v1::{LogRecord, ResourceLogs, ScopeLogs};
+use proto::opentelemetry::proto::resource::v1::Resource;
+use proto::opentelemetry::proto::trace::v1::{ResourceSpans, ScopeSpans, Span};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+/// A client of one collector.
+pub struct Client {
+    /// The connection to the collector.
+    pub channel: Channel,
+    /// Describes this process.
+    pub resource: Resource,
+}
+
+impl Deliver<Span> for Client {
+    async fn deliver(&mut self, spans: Vec<Span>) -> Response {
+        let request = ExportTraceServiceRequest {
+            resource_spans: vec![ResourceSpans {
+                resource: Some(self.resource.clone()),
+                scope_spans: vec![ScopeSpans { spans }],
+            }],
+        };
+        match TraceServiceClient::new(self.channel.clone())
+            .export(request)
+            .await
+        {
+            Ok(response) => {
+                let partial = response.into_inner().partial_success.unwrap_or_default();
+                accepted(partial.rejected_spans, partial.error_message)
+            }
+            Err(status) => failed(&status),
+        }
+    }
+}
+
+impl Deliver<LogRecord> for Client {
+    async fn deliver(&mut self, log_records: Vec<LogRecord>) -> Response {
+        let request = ExportLogsServiceRequest {
+            resource_logs: vec![ResourceLogs {
+                resource: Some(self.resource.clone()),
+                scope_logs: vec![ScopeLogs { log_records }],
+            }],
+        };
+        match LogsServiceClient::new(self.channel.clone())
+            .export(request)
+            .await
+        {
+            Ok(response) => {
+                let partial = response.into_inner().partial_success.unwrap_or_default();
+                accepted(partial.rejected_log_records, partial.error_message)
+            }
+            Err(status) => failed(&status),
+        }
+    }
+}
+
+fn accepted(rejected: i64, message: String) -> Response {
+    Response::Accepted {
+        rejected: usize::try_from(rejected).unwrap_or_default(),
+        message,
+    }
+}
+
+fn failed(status: &Status) -> Response {
+    let mut error = format!("{:?}: {}", status.code(), status.message());
+    for cause in std::iter::successors(status.source(), |&cause| cause.source()) {
+        error = format!("{error}: {cause}");
+    }
+    let delay = retry_delay(status);
+    let is_retryable = match status.code() {
+        Code::Cancelled
+        | Code::DeadlineExceeded
+        | Code::Aborted
+        | Code::OutOfRange
+        | Code::Unavailable
+        | Code::DataLoss => true,
+        Code::ResourceExhausted => delay.is_some(),
+        // A status with a source was made here: the connection broke before the collector responded.
+        _ => status.source().is_some(),
+    };
+    if is_retryable {
+        let delay = delay.unwrap_or_default();
+        return Response::Retry { error, delay };
+    }
+    Response::Rejected { error }
+}
+
+/// `google.rpc.Status`, as far as it is read.
+#[derive(Message)]
+struct StatusDetails {
+    #[prost(message, repeated, tag = "3")]
+    details: Vec<prost_types::Any>,
+}
+
+/// `google.rpc.RetryInfo`.
+#[derive(Message)]
+struct RetryInfo {
+    #[prost(message, optional, tag = "1")]
+    retry_delay: Option<prost_types::Duration>,
+}
+
+fn retry_delay(status: &Status) -> Option<Duration> {
+    let details = StatusDetails::decode(status.details()).ok()?.details;
+    let info = details
+        .iter()
+        .find(|any| any.type_url.ends_with("/google.rpc.RetryInfo"))?;
+    let delay = RetryInfo::decode(&*info.value).ok()?.retry_delay;
+    delay.unwrap_or_default().try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn delay_of(status: &Status) -> Option<Duration> {
+        match failed(status) {
+            Response::Retry { delay, .. } => Some(delay),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn only_the_specifications_codes_are_retried() {
+        let retried =
+            (1..=16).filter(|code| delay_of(&Status::new(Code::from(*code), "")).is_some());
+        assert_eq!(retried.collect::<Vec<_>>(), [1, 4, 10, 11, 14, 15]);
+        let broken = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
+        assert_eq!(
+            delay_of(&Status::from_error(broken.into())),
+            Some(Duration::ZERO)
+        );
+    }
+
+    #[test]
+    fn retry_info_gives_the_delay_and_makes_exhaustion_retryable() {
+        // A google.rpc.Status with a RetryInfo of 7 s.
+        let details = b"\x08\x08\x1a\x30\x0a\x28type.googleapis.com/google.rpc.RetryInfo\x12\x04\x0a\x02\x08\x07";
+        let with_details = |code| Status::with_details(code, "", details[..].into());
+        for code in [Code::ResourceExhausted, Code::Unavailable] {
+            assert_eq!(delay_of(&with_details(code)), Some(Duration::from_secs(7)));
+        }
+        assert_eq!(delay_of(&with_details(Code::InvalidArgument)), None);
+    }
+}
