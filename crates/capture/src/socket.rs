@@ -7,7 +7,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd as _};
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
@@ -336,6 +336,20 @@ pub fn set_keepalive(socket: &impl AsFd, keepalive: Keepalive) -> io::Result<()>
 /// Gives up on a peer that acknowledges nothing for this long.
 pub fn set_user_timeout(socket: &impl AsFd, timeout: Duration) -> io::Result<()> {
     SockRef::from(socket).set_tcp_user_timeout(Some(timeout))
+}
+
+/// Bytes written to a TCP socket that the kernel has not sent yet. A queued FIN counts as one.
+#[expect(unsafe_code, reason = "no safe wrapper of this ioctl exists")]
+pub fn unsent(socket: &impl AsFd) -> io::Result<usize> {
+    // From linux/sockios.h.
+    const SIOCOUTQNSD: libc::Ioctl = 0x894b;
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: SIOCOUTQNSD writes one int to the pointer; the descriptor is open while `socket` is borrowed.
+    let result = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), SIOCOUTQNSD, &raw mut bytes) };
+    if result == -1 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(usize::try_from(bytes).unwrap_or_default())
 }
 
 fn tcp(family: Domain) -> io::Result<Socket> {

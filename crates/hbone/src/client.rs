@@ -259,6 +259,34 @@ pub(crate) enum RequestError {
     Refused(StatusCode),
 }
 
+/// Retires a tunnel that has been silent since a CONNECT, when the caller's own time-out ends the wait.
+struct Unanswered<'t> {
+    tunnel: &'t Tunnel,
+    pulse: u64,
+    sent: Instant,
+}
+
+impl<'t> Unanswered<'t> {
+    /// A shorter silence says nothing about the tunnel: the caller's client has left.
+    const SILENCE: Duration = Duration::from_millis(100);
+
+    fn new(tunnel: &'t Tunnel) -> Self {
+        Self {
+            tunnel,
+            pulse: tunnel.heard.count(),
+            sent: Instant::now(),
+        }
+    }
+}
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        if self.tunnel.heard.count() == self.pulse && self.sent.elapsed() >= Self::SILENCE {
+            self.tunnel.retire();
+        }
+    }
+}
+
 impl Lease {
     /// Sends the CONNECT and waits for the answer.
     pub(crate) async fn request(
@@ -273,7 +301,7 @@ impl Lease {
             slot,
             ..
         } = self;
-        let before = tunnel.heard.count();
+        let unanswered = Unanswered::new(&tunnel);
         let answer = async {
             match opener {
                 Opener::Own(link) => {
@@ -300,12 +328,10 @@ impl Lease {
             }
         };
         let Ok(answer) = timeout(config.response_timeout, answer).await else {
-            if tunnel.heard.count() == before {
-                // Not a byte since: more likely the tunnel is dead than the application slow.
-                tunnel.retire();
-            }
+            tunnel.retire();
             return Err(RequestError::TimedOut);
         };
+        drop(unanswered);
         let (response, inner) = answer.map_err(RequestError::Tunnel)?;
         if response.status() != StatusCode::OK {
             return Err(RequestError::Refused(response.status()));

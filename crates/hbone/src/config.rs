@@ -49,7 +49,8 @@ pub struct Config {
     /// Bound on the answer to a CONNECT. Longer than the 10 s in which peers give up on their application, so that
     /// their status is seen instead.
     pub response_timeout: Duration,
-    /// A tunnel that has received nothing for so long is probed by a PING.
+    /// A tunnel that has received nothing for so long is probed by a PING. Without a reply for as long again, it takes no
+    /// new streams.
     pub ping_interval: Duration,
     /// A tunnel that stays silent for so long after the PING is closed.
     pub ping_timeout: Duration,
@@ -85,8 +86,8 @@ impl Default for Config {
             connect_timeout: Duration::from_secs(10),
             handshake_timeout: Duration::from_secs(10),
             response_timeout: Duration::from_secs(15),
-            ping_interval: Duration::from_secs(10),
-            ping_timeout: Duration::from_secs(20),
+            ping_interval: Duration::from_secs(3),
+            ping_timeout: Duration::from_secs(27),
         }
     }
 }

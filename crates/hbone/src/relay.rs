@@ -9,11 +9,12 @@
 //! ```
 //!
 //! The two directions are independent: each has its own end. A side that is not being read is watched for a reset,
-//! so that an abort is mirrored at once and not only with the next byte. Whatever else ends a relay, be it the death of
-//! the process, resets its sockets too: an application never takes for the end what was cut off.
+//! so that an abort is mirrored without another byte, behind the data that came before it. Whatever else ends a relay,
+//! be it the death of the process, resets its sockets too: an application never takes for the end what was cut off.
 
 mod carry;
 mod deliver;
+mod drain;
 mod inlet;
 mod sink;
 mod splice;
@@ -21,7 +22,7 @@ mod streams;
 
 use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
@@ -31,6 +32,7 @@ use tokio::net::TcpStream;
 
 use carry::carry;
 use deliver::deliver;
+use drain::within_grace;
 use inlet::Inlet;
 use sink::{TcpSink, TunnelSink};
 
@@ -38,6 +40,8 @@ use crate::error::{TunnelError, TunnelFault};
 use crate::meter::{Meter, Way};
 use crate::stream::LibraryStream;
 
+pub use drain::RESET_GRACE;
+pub(crate) use drain::flushed;
 pub use streams::{Heard, relay_streams};
 
 /// How a relay went.
@@ -89,6 +93,16 @@ pub enum Side {
     Far,
 }
 
+impl Side {
+    /// The direction that carries what this side sends.
+    fn way(self) -> Way {
+        match self {
+            Self::Near => Way::Sent,
+            Self::Far => Way::Received,
+        }
+    }
+}
+
 /// What ended one side early.
 #[derive(Debug)]
 pub(crate) enum Broken {
@@ -129,6 +143,21 @@ impl Fault {
         }
     }
 
+    /// The side that was reset; none for any other failure.
+    pub(crate) fn reset_by(&self) -> Option<Side> {
+        let is_reset = match &self.broken {
+            Broken::Stream(error) => matches!(error.fault(), TunnelFault::Reset { .. }),
+            Broken::Socket(error) => is_reset(error),
+        };
+        is_reset.then_some(self.side)
+    }
+
+    /// Whether the socket's end of file is now no proof of a FIN. Linux reports a reset once, and reads return 0 after
+    /// that. It reports a reset that followed a FIN as EPIPE.
+    fn hides_eof(&self) -> bool {
+        matches!(&self.broken, Broken::Socket(error) if error.kind() != io::ErrorKind::BrokenPipe)
+    }
+
     pub(crate) fn into_end(self, progress: &Progress) -> End {
         let side = self.side;
         match self.broken {
@@ -145,17 +174,22 @@ impl Fault {
                     error: Arc::new(error.into_io()),
                 },
             },
-            Broken::Socket(error) => match error.kind() {
-                io::ErrorKind::ConnectionReset
-                | io::ErrorKind::BrokenPipe
-                | io::ErrorKind::ConnectionAborted => End::Reset { by: side },
-                _ => End::Failed {
-                    side,
-                    error: Arc::new(error),
-                },
+            Broken::Socket(error) if is_reset(&error) => End::Reset { by: side },
+            Broken::Socket(error) => End::Failed {
+                side,
+                error: Arc::new(error),
             },
         }
     }
+}
+
+fn is_reset(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionReset
+            | io::ErrorKind::BrokenPipe
+            | io::ErrorKind::ConnectionAborted
+    )
 }
 
 /// Which directions have ended in order.
@@ -163,6 +197,8 @@ impl Fault {
 pub(crate) struct Progress {
     sent: AtomicBool,
     received: AtomicBool,
+    /// See [`Fault::hides_eof`].
+    eof_hidden: AtomicBool,
 }
 
 impl Progress {
@@ -172,6 +208,19 @@ impl Progress {
 
     pub(crate) fn done(&self, way: Way) {
         self.flag(way).store(true, Ordering::Relaxed);
+    }
+
+    /// A side was reset, and what it sent before is still to be read.
+    pub(crate) fn drains(&self, fault: &Fault) {
+        self.eof_hidden.store(fault.hides_eof(), Ordering::Relaxed);
+    }
+
+    /// Checks that an end of file stands for a FIN.
+    pub(crate) fn check_eof(&self) -> io::Result<()> {
+        if self.eof_hidden.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        Ok(())
     }
 
     fn flag(&self, way: Way) -> &AtomicBool {
@@ -221,13 +270,16 @@ pub(crate) fn relay_stream(
             (end, None) => end,
         };
         match end {
+            End::Reset { by: Side::Near } => _ = within_grace(far.stream.fate.flushed()).await,
+            End::Reset { by: Side::Far } => _ = within_grace(flushed(&near.socket)).await,
             End::Finished => {
+                // The peer stopped reading. A write to the closed socket would discard what is still unsent.
+                if !progress.is_done(Way::Sent) {
+                    within_grace(flushed(&near.socket)).await;
+                }
                 near.in_order();
                 far.in_order();
             }
-            // What was read just before the reset has been handed to the tunnel, whose task now gets the turn in
-            // which it sends: a reset overtakes what is still queued.
-            End::Reset { by: Side::Near } => tokio::task::yield_now().await,
             _ => {}
         }
         outcome(&meter, end)
@@ -273,9 +325,16 @@ pub fn relay_tcp(
             };
             until_end(up, down, &progress).await
         };
-        if matches!(end, End::Finished) {
-            near.in_order();
-            far.in_order();
+        match end {
+            End::Reset { by } => {
+                let other = if by == Side::Near { &far } else { &near };
+                within_grace(flushed(&other.socket)).await;
+            }
+            End::Finished => {
+                near.in_order();
+                far.in_order();
+            }
+            _ => {}
         }
         outcome(&meter, end)
     }
@@ -298,18 +357,42 @@ async fn until_end(
 ) -> End {
     let mut up = pin!(up);
     let mut down = pin!(down);
-    poll_fn(|cx| {
+    let broken = poll_fn(|cx| {
         // Down first: when it finishes, up has to know in the same turn.
         let fault = match down.as_mut().poll(cx) {
-            Poll::Ready(fault) => Poll::Ready(fault),
-            Poll::Pending => up.as_mut().poll(cx),
+            Poll::Ready(fault) => Poll::Ready((Way::Received, fault)),
+            Poll::Pending => up.as_mut().poll(cx).map(|fault| (Way::Sent, fault)),
         };
         if progress.is_done(Way::Sent) && progress.is_done(Way::Received) {
-            return Poll::Ready(End::Finished);
+            return Poll::Ready(None);
         }
-        fault.map(|fault| fault.into_end(progress))
-    })
-    .await
+        fault.map(Some)
+    });
+    let Some((way, fault)) = broken.await else {
+        return End::Finished;
+    };
+    // A write has met the reset: the opposite direction still has to forward what arrived before it.
+    match (way, fault.reset_by()) {
+        (Way::Received, Some(Side::Near)) => _ = drain(up, &fault, progress).await,
+        (Way::Sent, Some(Side::Far)) => _ = drain(down, &fault, progress).await,
+        _ => {}
+    }
+    fault.into_end(progress)
+}
+
+/// Drives the direction from a side that was reset until it has nothing left.
+fn drain(
+    mut direction: Pin<&mut impl Future<Output = Fault>>,
+    fault: &Fault,
+    progress: &Progress,
+) -> impl Future {
+    progress.drains(fault);
+    within_grace(poll_fn(move |cx| {
+        if direction.as_mut().poll(cx).is_ready() || progress.is_done(fault.side.way()) {
+            return Poll::Ready(());
+        }
+        Poll::Pending
+    }))
 }
 
 /// A socket that is reset whenever it is closed, unless all went in order.

@@ -96,6 +96,14 @@ impl Stream {
         }
     }
 
+    /// Waits until [`reset`](Self::reset) would discard nothing that was written. The caller bounds the wait.
+    pub async fn flushed(&mut self) {
+        // The own engine queues a reset behind the stream's data.
+        if let Inner::Library(stream) = &self.inner {
+            stream.fate.flushed().await;
+        }
+    }
+
     /// Resets the stream: the application at the other end sees its connection reset.
     pub fn reset(&mut self) {
         match &mut self.inner {

@@ -5,7 +5,9 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Mesh, config, echo, id, key, listen, pattern, soon, tcp_pair};
+use crate::common::{
+    Mesh, answer_precedes_reset, config, echo, id, key, listen, pattern, soon, tcp_pair,
+};
 use bytes::Bytes;
 use hbone::wire::{Authority, ConnectRequest};
 use hbone::{
@@ -239,6 +241,17 @@ async fn a_reset_passes_while_nobody_reads() {
     reset(server);
     let end = through.outcome().await.end;
     assert!(matches!(end, End::Reset { by: Side::Far }), "{end:?}");
+}
+
+#[tokio::test]
+async fn a_reset_during_an_upload_follows_the_answer() {
+    let (listener, address) = listen().await;
+    for _ in 0..3 {
+        let through = Through::to(address).await;
+        answer_precedes_reset(through.client, accept(&listener).await).await;
+        let through = Through::to(address).await;
+        answer_precedes_reset(accept(&listener).await, through.client).await;
+    }
 }
 
 #[tokio::test]

@@ -13,9 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpSocket;
 use tokio_rustls::TlsAcceptor;
 
-use crate::common::{
-    Mesh, advance, by_hyper, echo, hear_again, id, key, listen, pattern, raw, soon,
-};
+use crate::common::{Mesh, by_hyper, echo, hear_again, id, key, listen, pattern, raw, soon, until};
 
 #[tokio::test]
 async fn hyper_is_served() {
@@ -76,9 +74,8 @@ async fn all_arrives_of_a_server_that_has_said_all_and_listens_no_more() {
         let mut heard = Vec::new();
         soon(client.read_to_end(&mut heard)).await.unwrap();
         assert!(heard == pattern(1, 60_000), "{} bytes", heard.len());
-        // The relay lingers for 5 s while the application's socket stays open.
-        advance(Duration::from_secs(5)).await;
         assert!(matches!(soon(relay).await.unwrap().end, End::Finished));
+        until(|| client.try_write(b"refused").is_err()).await;
     }
 }
 

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Mesh, config, echo, listen, pattern, soon, tcp_pair};
+use crate::common::{Mesh, answer_precedes_reset, config, echo, listen, pattern, soon, tcp_pair};
 use hbone::{Config, End, Meter, Outcome, Side, Stop, relay_tcp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -279,6 +279,45 @@ async fn what_was_said_before_a_reset_is_still_heard() {
     soon(client.read_exact(&mut heard)).await.unwrap();
     assert_eq!(&heard, b"you talk too much");
     expect_reset(&mut client).await;
+}
+
+#[tokio::test]
+async fn a_reset_during_an_upload_follows_the_answer() {
+    let mesh = Mesh::new().await;
+    let (listener, address) = listen().await;
+    for _ in 0..5 {
+        let (client, _relay) = mesh.connect(address).await;
+        answer_precedes_reset(client, soon(listener.accept()).await.unwrap().0).await;
+        let (client, _relay) = mesh.connect(address).await;
+        answer_precedes_reset(soon(listener.accept()).await.unwrap().0, client).await;
+        let (near, far, _relay) = tcp_relay().await;
+        answer_precedes_reset(near, far).await;
+        let (near, far, _relay) = tcp_relay().await;
+        answer_precedes_reset(far, near).await;
+    }
+}
+
+#[tokio::test]
+async fn a_reset_waits_for_a_reader_that_is_behind() {
+    let mut mesh = Mesh::new().await;
+    let (listener, address) = listen().await;
+    let (stream, _) = soon(mesh.open(address)).await.unwrap();
+    let (mut server, _) = soon(listener.accept()).await.unwrap();
+    let answer = pattern(9, 30_000);
+    server.write_all(&answer).await.unwrap();
+    reset(server);
+    soon(mesh.server.outcomes.recv()).await.unwrap();
+    let (near, near_address) = listen().await;
+    socket2::SockRef::from(&near)
+        .set_recv_buffer_size(4096)
+        .unwrap();
+    let captured = TcpStream::connect(near_address).await.unwrap();
+    let (mut client, _) = near.accept().await.unwrap();
+    tokio::spawn(stream.carry(captured, &mesh.meter));
+    let mut received = Vec::new();
+    let error = soon(client.read_to_end(&mut received)).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+    assert!(received == answer, "{} bytes", received.len());
 }
 
 #[tokio::test]

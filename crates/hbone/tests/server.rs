@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Mesh, ServerSide, advance, config, echo, id, key, listen, raw, soon};
+use crate::common::{Mesh, ServerSide, advance, config, echo, id, key, listen, raw, soon, until};
 use hbone::wire::{Baggage, ConnectRequest, Forwarded, TraceParent, WorkloadKind};
 use hbone::{Config, End, OpenError, Pool, ServeError, TunnelFault};
 use identity::FixedCertificates;
@@ -238,15 +238,15 @@ async fn an_unanswered_request_times_out_and_gives_its_place_back() {
         other => panic!("{other:?}"),
     }
     assert_eq!(mesh.pool.streams(), 0);
+    until(|| mesh.pool.tunnels() == 0).await;
 }
 
-#[tokio::test]
-async fn a_peer_that_falls_silent_is_given_up() {
-    let mesh = Mesh::new().await;
+/// The next tunnel leads to a peer that answers one CONNECT and then nothing.
+async fn black_hole(mesh: &Mesh) -> tokio::task::JoinHandle<()> {
     let (listener, address) = listen().await;
     *mesh.dial.instead.lock().unwrap() = Some(address);
     let certificate = mesh.authority.issue(&id("server"));
-    let server = tokio::spawn(async move {
+    tokio::spawn(async move {
         let builder = h2::server::Builder::new();
         let mut tunnel = raw::accept(&listener, &certificate, &builder).await;
         let (_request, mut respond) = tunnel.accept().await.unwrap().unwrap();
@@ -260,11 +260,44 @@ async fn a_peer_that_falls_silent_is_given_up() {
         flush.await;
         // From here on nobody drives the tunnel, while its socket stays open.
         std::future::pending::<()>().await;
-    });
+    })
+}
+
+#[tokio::test]
+async fn a_silent_tunnel_takes_no_new_stream_after_ten_seconds() {
+    let mesh = Mesh::new().await;
+    let _peer = black_hole(&mesh).await;
+    let (_client, relay) = mesh.connect("10.0.0.1:80".parse().unwrap()).await;
+    for _ in 0..100 {
+        advance(Duration::from_millis(100)).await;
+    }
+    *mesh.dial.instead.lock().unwrap() = None;
+    let (_, tunnel) = soon(mesh.open(echo().await)).await.unwrap();
+    assert!(!tunnel.reused);
+    assert!(!relay.is_finished(), "open streams wait for the peer");
+}
+
+#[tokio::test]
+async fn a_callers_timeout_retires_a_silent_tunnel() {
+    let mesh = Mesh::new().await;
+    let _peer = black_hole(&mesh).await;
+    let _open = mesh.connect("10.0.0.1:80".parse().unwrap()).await;
+    let opening = tokio::time::timeout(Duration::from_millis(300), mesh.open("10.0.0.1:80"));
+    assert!(opening.await.is_err());
+    *mesh.dial.instead.lock().unwrap() = None;
+    let (_, tunnel) = soon(mesh.open(echo().await)).await.unwrap();
+    assert!(!tunnel.reused);
+}
+
+#[tokio::test]
+async fn a_peer_that_falls_silent_is_given_up() {
+    let mesh = Mesh::new().await;
+    let server = black_hole(&mesh).await;
     let (mut client, relay) = mesh.connect("10.0.0.1:80".parse().unwrap()).await;
-    // An interval in which the peer was still heard, a silent one, and the wait for the answer to the PING.
-    advance(mesh.config.ping_interval).await;
-    advance(mesh.config.ping_interval).await;
+    // An interval in which the peer was still heard, a silent one, and the two waits for the answer to the PING.
+    for _ in 0..3 {
+        advance(mesh.config.ping_interval).await;
+    }
     advance(mesh.config.ping_timeout).await;
     let outcome = soon(relay).await.unwrap();
     match outcome.end {
@@ -274,6 +307,15 @@ async fn a_peer_that_falls_silent_is_given_up() {
     assert!(soon(client.read(&mut [0; 8])).await.is_err());
     assert_eq!(mesh.pool.tunnels(), 0);
     server.abort();
+}
+
+#[tokio::test]
+async fn plain_http_is_refused_without_waiting_for_more() {
+    let mut mesh = Mesh::new().await;
+    let mut client = TcpStream::connect(mesh.server.address).await.unwrap();
+    client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    let ended = soon(mesh.server.ended.recv()).await.unwrap();
+    assert!(matches!(ended, Err(ServeError::Handshake(_))), "{ended:?}");
 }
 
 #[tokio::test]

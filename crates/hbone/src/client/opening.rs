@@ -282,12 +282,12 @@ where
         if let Poll::Ready(error) = keepalive.poll(cx) {
             return Poll::Ready(Err(error));
         }
-        if release.poll_due(cx, &tunnel).is_ready() {
+        if release.poll_due(cx, &tunnel).is_ready() || keepalive.is_suspect() {
             tunnel.retire();
         }
         let ended = Pin::new(&mut connection).poll(cx);
-        if let Poll::Ready(Err(error)) = io.poll_drain(cx) {
-            return Poll::Ready(Err(error.into()));
+        if io.poll_drain(cx)?.is_ready() {
+            tunnel.fate.report_flushed(cx);
         }
         ready!(ended)?;
         Poll::Ready(Ok(()))

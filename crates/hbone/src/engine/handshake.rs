@@ -144,6 +144,10 @@ async fn say<T: AsyncWrite + Unpin>(io: &mut T, connection: &mut Connection) -> 
 
 /// Takes the first whole record out.
 fn take_record(input: &mut Vec<u8>) -> io::Result<Option<Vec<u8>>> {
+    // From change_cipher_spec to application_data (RFC 8446 §5.1). In another protocol the length would mean nothing.
+    if input.first().is_some_and(|kind| !(20..=23).contains(kind)) {
+        return Err(invalid(InvalidMessage::InvalidContentType.into()));
+    }
     let Some(header) = input.first_chunk::<HEADER>() else {
         return Ok(None);
     };

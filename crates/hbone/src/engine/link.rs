@@ -40,6 +40,8 @@ pub(crate) struct Core {
     pub(super) aborted: bool,
     /// The end of a stream was queued since the last write.
     pub(super) finished: bool,
+    /// A stream was reset here, so the peer may still be sending when the tunnel ends.
+    pub(super) has_reset: bool,
     driver: Option<Waker>,
     /// Streams that have something to send and no room, in order.
     waiting: VecDeque<Slot>,
@@ -125,6 +127,7 @@ impl Link {
             retired: false,
             aborted: false,
             finished: false,
+            has_reset: false,
             driver: None,
             waiting: VecDeque::new(),
             turn: 1,

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use http::{Request, Response};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::{Sleep, sleep, timeout};
 
 use super::link::{Core, Link, News, Sink, register};
 use super::session::{Receiving, Slot};
@@ -23,7 +23,7 @@ use crate::chunks::SLICES;
 use crate::client;
 use crate::error::TunnelError;
 use crate::meter::{Meter, Way};
-use crate::relay::{End, Fault, Outcome, Progress, outcome};
+use crate::relay::{End, Fault, Outcome, Progress, RESET_GRACE, Side, flushed, outcome};
 use crate::stream::TunnelEnd;
 use crate::turn::{TURN, again};
 use crate::wire;
@@ -31,7 +31,7 @@ use crate::wire;
 /// What is read at once from an application that says little, and from one that is all bulk.
 const READ: std::ops::RangeInclusive<u32> = 16 * 1024..=256 * 1024;
 
-/// How long an application may go on speaking to a peer that listens no more, once its socket has that peer's last byte.
+/// How long a socket stays open for the kernel to send the last bytes of a peer that has stopped reading.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// An open stream. Dropping it before both ends were reached resets it; before it is answered, it is answered 503.
@@ -100,6 +100,7 @@ impl OwnStream {
         let core = &mut *self.link.lock();
         core.session
             .reset(self.slot, self.end.reset_reason().into(), &mut core.out);
+        core.has_reset = true;
         core.wake_driver();
     }
 }
@@ -190,11 +191,21 @@ pub(crate) struct Relay {
     meter: Arc<Meter>,
     progress: Progress,
     size: u32,
-    /// Present while the socket is not being read: an abort must be seen all the same. Of one that lingers, its time.
+    /// Present while the socket is not being read: an abort must be seen all the same. Of one that lingers, its flush.
     watch: Option<Pin<Box<dyn Future<Output = io::Error> + Send>>>,
     lingers: bool,
+    /// A reset is known, and is no longer looked for.
+    resetting: bool,
     in_order: bool,
+    /// Present once a side was reset.
+    draining: Option<Box<Draining>>,
     _place: Option<client::Slot>,
+}
+
+/// A reset that waits for the data ahead of it.
+struct Draining {
+    fault: Fault,
+    deadline: Pin<Box<Sleep>>,
 }
 
 impl Future for Relay {
@@ -235,7 +246,9 @@ impl Relay {
             size: *READ.start(),
             watch: None,
             lingers: false,
+            resetting: false,
             in_order: false,
+            draining: None,
             _place: place,
         }
     }
@@ -249,6 +262,9 @@ impl Relay {
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<End> {
         let link = self.stream.link.clone();
         let core = &mut *link.lock();
+        if let Some(draining) = self.draining.take() {
+            return self.poll_drain(draining, core, cx);
+        }
         // Down first: when it finishes, up has to know in the same turn.
         let fault = match self.poll_down(core, cx) {
             Poll::Ready(fault) => Poll::Ready(fault),
@@ -258,7 +274,51 @@ impl Relay {
         if self.progress.is_done(Way::Sent) && self.progress.is_done(Way::Received) {
             return Poll::Ready(End::Finished);
         }
-        fault.map(|fault| fault.into_end(&self.progress))
+        let fault = ready!(fault);
+        if fault.reset_by().is_none() {
+            return Poll::Ready(fault.into_end(&self.progress));
+        }
+        self.progress.drains(&fault);
+        self.resetting = true;
+        let deadline = Box::pin(sleep(RESET_GRACE));
+        self.poll_drain(Box::new(Draining { fault, deadline }), core, cx)
+    }
+
+    /// Forwards what the side that was reset had sent before.
+    #[cold]
+    fn poll_drain(
+        &mut self,
+        mut draining: Box<Draining>,
+        core: &mut Core,
+        cx: &mut Context<'_>,
+    ) -> Poll<End> {
+        let slot = self.stream.slot;
+        let drained = if draining.fault.reset_by() == Some(Side::Near) {
+            core.broken(slot).is_some()
+                || self.poll_up(core, cx).is_ready()
+                || self.progress.is_done(Way::Sent)
+        } else {
+            self.poll_down(core, cx).is_ready()
+                || core.session.entry(slot).user.holds().is_none()
+                    && self.poll_flushed(cx).is_ready()
+        };
+        if drained || draining.deadline.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(draining.fault.into_end(&self.progress));
+        }
+        self.draining = Some(draining);
+        Poll::Pending
+    }
+
+    /// Waits for the kernel to send what was written to the socket.
+    fn poll_flushed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !std::mem::replace(&mut self.lingers, true) {
+            let socket = Arc::clone(&self.socket);
+            self.watch = Some(Box::pin(async move {
+                let _ = timeout(LINGER, flushed(&socket)).await;
+                io::ErrorKind::BrokenPipe.into()
+            }));
+        }
+        self.poll_watch(cx).map(drop)
     }
 
     /// Tunnel → socket: what the driver could not write at once. Ready only when something broke.
@@ -291,7 +351,8 @@ impl Relay {
             entry.receiving() == Receiving::Ended,
             entry.user.holds().is_none(),
         );
-        if !core.has_said_all(slot)
+        if !self.resetting
+            && !core.has_said_all(slot)
             && let Some(error) = core.broken(slot)
         {
             return Poll::Ready(Fault::far(error));
@@ -311,14 +372,8 @@ impl Relay {
     /// Drops what the application says to a peer that listens no more. Said to a closed socket, it would be answered by a
     /// reset, and that would take along what the kernel has not delivered yet.
     fn poll_unheard(&mut self, cx: &mut Context<'_>) -> Poll<Fault> {
-        if self.progress.is_done(Way::Received) {
-            if !std::mem::replace(&mut self.lingers, true) {
-                let over = tokio::time::sleep(LINGER).map(|()| io::ErrorKind::TimedOut.into());
-                self.watch = Some(Box::pin(over));
-            }
-            if self.poll_watch(cx).is_ready() {
-                self.progress.done(Way::Sent);
-            }
+        if self.progress.is_done(Way::Received) && self.poll_flushed(cx).is_ready() {
+            self.progress.done(Way::Sent);
         }
         while !self.progress.is_done(Way::Sent) {
             let readable = ready!(self.socket.poll_read_ready(cx));
@@ -344,6 +399,9 @@ impl Relay {
                 Poll::Ready(Ok(())) => {}
             }
             let Poll::Ready(room) = core.poll_room(slot, cx) else {
+                if self.resetting {
+                    return Poll::Pending;
+                }
                 return self.poll_watch(cx);
             };
             self.watch = None;
@@ -352,6 +410,9 @@ impl Relay {
                 |places: &mut [IoSliceMut<'_>]| read_some(&self.socket, places, &mut emptied);
             match core.send(slot, room.min(self.size as usize), read) {
                 Ok(0) => {
+                    if let Err(error) = self.progress.check_eof() {
+                        return Poll::Ready(Fault::near(error));
+                    }
                     core.finish(slot);
                     self.progress.done(Way::Sent);
                 }
@@ -368,7 +429,7 @@ impl Relay {
                 Err(error) => return Poll::Ready(Fault::near(error)),
             }
         }
-        if self.progress.is_done(Way::Received) {
+        if self.resetting || self.progress.is_done(Way::Received) {
             return Poll::Pending;
         }
         self.poll_watch(cx)
@@ -390,7 +451,8 @@ impl Relay {
             let socket = Arc::clone(socket);
             Box::pin(async move {
                 match socket.ready(Interest::ERROR).await {
-                    Ok(_) => io::ErrorKind::ConnectionReset.into(),
+                    Ok(_) => (socket.take_error().ok().flatten())
+                        .unwrap_or_else(|| io::ErrorKind::ConnectionReset.into()),
                     Err(error) => error,
                 }
             })

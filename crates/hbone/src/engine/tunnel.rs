@@ -35,6 +35,7 @@ use super::session::{Event, Limits, Role, Session, Slot, Violation};
 use crate::chunks::SLICES;
 use crate::config::{self, Config};
 use crate::error::{TunnelError, TunnelFault};
+use crate::keepalive::Liveness;
 use crate::meter::Way;
 use crate::stream::TunnelEnd;
 use crate::turn::{TURN, again};
@@ -69,7 +70,7 @@ pub(crate) struct Driver<T> {
     tired: bool,
     /// It has left its write, too.
     put_off: bool,
-    keepalive: Keepalive,
+    liveness: Liveness,
     standing: Standing,
     farewell: Farewell,
     ending: Ending,
@@ -126,7 +127,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
             requests: VecDeque::new(),
             tired: false,
             put_off: false,
-            keepalive: Keepalive::new(config),
+            liveness: Liveness::new(0, config),
             standing,
             farewell,
             ending: Ending::No,
@@ -171,9 +172,11 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
         if let Poll::Ready(reason) = self.standing.poll_withdrawn(cx) {
             return Err(Some(TunnelError::new(TunnelFault::Withdrawn, reason)));
         }
-        if let Poll::Ready(error) = self.keepalive.poll(core, cx) {
+        let ping = || core.session.ping(&mut core.out);
+        if let Poll::Ready(error) = self.liveness.poll(core.pulse, ping, cx) {
             return Err(Some(error));
         }
+        core.retired |= self.liveness.is_suspect();
         let read = self.read(core, cx);
         // Who ends a connection often opens the next in the same breath, and a packet costs more than all else here: what
         // has arrived already has its turn first, once. Nothing is waited for.
@@ -376,8 +379,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
             Some(TunnelFault::Protocol | TunnelFault::Withdrawn) => REPROACH,
             Some(_) => Duration::ZERO,
         };
+        // Closing a socket that still receives resets it, which could overtake our last bytes.
+        let may_be_reset = self.farewell == Farewell::Listen || core.has_reset;
         self.ending = Ending::Parting {
-            listen: protocol || error.is_none() && self.farewell == Farewell::Listen,
+            listen: protocol || error.is_none() && may_be_reset,
             until: Box::pin(sleep(patience)),
             error,
         };
@@ -519,52 +524,6 @@ fn limits(role: Role, config: &Config) -> Limits {
         max_frame: config.max_frame,
         max_streams,
         header_list,
-    }
-}
-
-/// Silence → PING → silence → the tunnel is dead.
-struct Keepalive {
-    timer: Pin<Box<Sleep>>,
-    /// The pulse when the timer was set.
-    before: u64,
-    asked: bool,
-    interval: Duration,
-    timeout: Duration,
-}
-
-impl Keepalive {
-    fn new(config: &Config) -> Self {
-        Self {
-            timer: Box::pin(sleep(config.ping_interval)),
-            before: 0,
-            asked: false,
-            interval: config.ping_interval,
-            timeout: config.ping_timeout,
-        }
-    }
-
-    fn poll(&mut self, core: &mut Core, cx: &mut Context<'_>) -> Poll<TunnelError> {
-        while self.timer.as_mut().poll(cx).is_ready() {
-            let heard = core.pulse != self.before;
-            self.before = core.pulse;
-            let time = if heard {
-                self.asked = false;
-                self.interval
-            } else if self.asked {
-                return Poll::Ready(TunnelError::new(
-                    TunnelFault::PingTimeout,
-                    format!("peer silent for {:?} after a PING", self.timeout),
-                ));
-            } else {
-                core.session.ping(&mut core.out);
-                self.asked = true;
-                self.timeout
-            };
-            self.timer
-                .as_mut()
-                .reset(tokio::time::Instant::now() + time);
-        }
-        Poll::Pending
     }
 }
 

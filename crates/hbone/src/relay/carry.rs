@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use super::inlet::{Held, Inlet};
 use super::sink::Sink;
 use super::splice::{self, Left};
-use super::{Broken, Progress};
+use super::{Broken, Progress, RESET_GRACE};
 use crate::meter::{Meter, Way};
 use crate::turn::TURN;
 
@@ -53,7 +53,7 @@ async fn copy<S: Sink>(
             // Large, and most connections never come here.
             match Box::pin(splice::carry(inlet.socket(), to, meter, way)).await? {
                 Left::Copy => inlet.not_bulk(),
-                Left::Ended => return finish(sink).await,
+                Left::Ended => return finish(sink, progress).await,
             }
         }
         let count = poll_fn(|cx| {
@@ -67,7 +67,7 @@ async fn copy<S: Sink>(
         })
         .await?;
         if count == 0 {
-            return finish(sink).await;
+            return finish(sink, progress).await;
         }
         while !inlet.held.is_empty() {
             let sent = send(inlet.half.as_ref(), &mut inlet.held, sink).await?;
@@ -81,7 +81,8 @@ async fn copy<S: Sink>(
     }
 }
 
-async fn finish<S: Sink>(sink: &mut S) -> Result<(), Fault> {
+async fn finish<S: Sink>(sink: &mut S, progress: &Progress) -> Result<(), Fault> {
+    progress.check_eof().map_err(Fault::Source)?;
     poll_fn(|cx| sink.poll_finish(cx))
         .await
         .map_err(Fault::Sink)
@@ -93,7 +94,7 @@ async fn send<S: Sink>(source: &TcpStream, held: &mut Held, sink: &mut S) -> Res
         return result.map_err(Fault::Sink);
     }
     held.settle();
-    let mut reset = Box::pin(until_reset(source));
+    let mut reset = Box::pin(until_reset_is_overdue(source));
     poll_fn(|cx| {
         if let Poll::Ready(result) = sink.poll_send(cx, held) {
             return Poll::Ready(result.map_err(Fault::Sink));
@@ -106,8 +107,15 @@ async fn send<S: Sink>(source: &TcpStream, held: &mut Held, sink: &mut S) -> Res
     .await
 }
 
+/// Waits for the socket to be reset, and then for the time that the receiver has to take more of its data.
+pub(super) async fn until_reset_is_overdue(source: &TcpStream) -> io::Error {
+    let error = until_reset(source).await;
+    Box::pin(tokio::time::sleep(RESET_GRACE)).await;
+    error
+}
+
 /// Waits for the socket to be reset, without reading it. Large and seldom needed, therefore boxed where it is.
-pub(super) async fn until_reset(source: &TcpStream) -> io::Error {
+async fn until_reset(source: &TcpStream) -> io::Error {
     match source.ready(Interest::ERROR).await {
         Ok(_) => io::ErrorKind::ConnectionReset.into(),
         Err(error) => error,

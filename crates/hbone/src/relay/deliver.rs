@@ -6,13 +6,14 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use tokio::io::AsyncWrite;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::tcp::WriteHalf;
 
 use super::Progress;
+use super::drain::within_grace;
 use super::sink::poll_fin;
 use crate::chunks::SLICES;
-use crate::error::TunnelError;
+use crate::error::{TunnelError, TunnelFault};
 use crate::meter::{Meter, Way};
 use crate::stream::{Receive, Supply};
 use crate::turn::{TURN, again};
@@ -34,6 +35,10 @@ pub(crate) async fn deliver(
     progress: &Progress,
 ) -> Fault {
     if let Err(fault) = poll_fn(|cx| poll_copy(receive, socket, meter, cx)).await {
+        if matches!(&fault, Fault::Source(error) if matches!(error.fault(), TunnelFault::Reset { .. }))
+        {
+            within_grace(write_rest(receive, socket, meter)).await;
+        }
         return fault;
     }
     if let Err(error) = poll_fn(|cx| poll_fin(socket, cx)).await {
@@ -41,6 +46,16 @@ pub(crate) async fn deliver(
     }
     progress.done(Way::Received);
     pending().await
+}
+
+/// Writes what arrived before the stream's reset.
+async fn write_rest(receive: &mut Receive, socket: &mut WriteHalf<'_>, meter: &Meter) {
+    while !receive.chunks.is_empty()
+        && let Ok(written @ 1..) = socket.write(receive.chunks.front()).await
+    {
+        receive.taken(written);
+        meter.add(Way::Received, written);
+    }
 }
 
 fn poll_copy(

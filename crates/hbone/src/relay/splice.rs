@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-use super::carry::{Fault, until_reset};
+use super::carry::{Fault, until_reset_is_overdue};
 use super::inlet::{LARGE, SMALL};
 use crate::meter::{Meter, Way};
 use crate::turn::TURN;
@@ -87,7 +87,7 @@ async fn send(from: &TcpStream, to: &TcpStream, pipe: &mut Lease) -> Result<usiz
     if let Poll::Ready(sent) = poll_fn(|cx| Poll::Ready(poll_send(to, pipe, cx))).await {
         return sent.map_err(sink);
     }
-    let mut reset = Box::pin(until_reset(from));
+    let mut reset = Box::pin(until_reset_is_overdue(from));
     poll_fn(|cx| {
         if let Poll::Ready(sent) = poll_send(to, pipe, cx) {
             return Poll::Ready(sent.map_err(sink));

@@ -2,15 +2,17 @@
 //! Between two streams, for whoever stands in the middle of a connection: by the rules of the relay to a socket.
 //!
 //! Each direction holds at most one read's bytes, and nothing while it waits for more. A stream that is not being read is
-//! watched, so that its reset is mirrored at once.
+//! watched, so that its reset is mirrored without another byte.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::io;
+use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use tokio::io::AsyncWrite as _;
+use tokio::io::{AsyncWrite as _, AsyncWriteExt as _};
 
+use super::drain::within_grace;
 use super::inlet::Held;
 use super::{End, Fault, Outcome, Progress, Side, outcome};
 use crate::error::TunnelError;
@@ -48,14 +50,25 @@ pub fn relay_streams<'a>(
     };
     let (mut up, mut down) = (Held::from(heard.near), Held::from(heard.far));
     async move {
-        let mut stopped = pin!(stop.stopped());
-        let end = poll_fn(|cx| {
-            if let Poll::Ready(reason) = stopped.as_mut().poll(cx) {
-                return Poll::Ready(End::Stopped { reason });
+        let relaying = async {
+            let Err(fault) = poll_fn(|cx| pair.poll(&mut up, &mut down, meter, cx)).await else {
+                return End::Finished;
+            };
+            if let Some(side) = fault.reset_by() {
+                let held = if side == Side::Near {
+                    &mut up
+                } else {
+                    &mut down
+                };
+                within_grace(pair.drain(side, held, meter)).await;
             }
-            pair.poll(&mut up, &mut down, meter, cx)
-        })
-        .await;
+            fault.into_end(&pair.progress)
+        };
+        let end = tokio::select! {
+            biased;
+            reason = stop.stopped() => End::Stopped { reason },
+            end = relaying => end,
+        };
         pair.in_order = matches!(end, End::Finished);
         drop(pair);
         outcome(meter, end)
@@ -76,7 +89,7 @@ impl Pair {
         down: &mut Held,
         meter: &Meter,
         cx: &mut Context<'_>,
-    ) -> Poll<End> {
+    ) -> Poll<Result<(), Fault>> {
         let Self {
             near,
             far,
@@ -100,9 +113,35 @@ impl Pair {
             fault = downwards.poll(meter, progress, cx);
         }
         if progress.is_done(Way::Sent) && progress.is_done(Way::Received) {
-            return Poll::Ready(End::Finished);
+            return Poll::Ready(Ok(()));
         }
-        fault.map(|fault| fault.into_end(progress))
+        fault.map(Err)
+    }
+
+    /// Forwards what a side had sent before its reset.
+    async fn drain(&mut self, side: Side, held: &mut Held, meter: &Meter) -> io::Result<()> {
+        let (from, to) = match side {
+            Side::Near => (&mut self.near, &mut self.far),
+            Side::Far => (&mut self.far, &mut self.near),
+        };
+        let way = side.way();
+        while !self.progress.is_done(way) {
+            while !held.is_empty() {
+                let count = to.write(held.as_slice()).await?;
+                meter.add(way, count);
+                held.advance(count);
+            }
+            match poll_fn(|cx| held.poll_fill(Pin::new(&mut *from), READ, cx)).await {
+                Ok(0) => {
+                    to.shutdown().await?;
+                    self.progress.done(way);
+                }
+                Ok(_) => {}
+                Err(_) => break,
+            }
+        }
+        to.flushed().await;
+        Ok(())
     }
 }
 

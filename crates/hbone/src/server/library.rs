@@ -110,15 +110,16 @@ impl Server {
         } = opened;
         let keepalive = Keepalive::new(connection.ping_pong(), io.pulse(), &self.config);
         io.gather();
+        let fate = Fate::default();
         let mut tunnel = Tunnel {
             connection,
             io,
             keepalive,
             drain: draining(drain, standing.valid_until()),
             standing,
+            fate: fate.clone(),
             tasks: JoinSet::new(),
         };
-        let fate = Fate::default();
         let outcome = loop {
             match poll_fn(|cx| tunnel.poll_next(cx)).await {
                 Next::Stream(request, respond) => {
@@ -200,6 +201,7 @@ struct Tunnel<T> {
     /// Replaced by a future that never resolves once it has been heard.
     drain: BoxFuture<'static, ()>,
     standing: Standing,
+    fate: Fate,
     tasks: JoinSet<()>,
 }
 
@@ -229,6 +231,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Tunnel<T> {
         // The end of a turn: what the library has written leaves now. If the socket has no room, its readiness wakes
         // this task again.
         let drained = self.io.poll_drain(cx);
+        if drained.is_ready() && accepted.is_pending() {
+            self.fate.report_flushed(cx);
+        }
         match accepted {
             Poll::Ready(Some(Ok((request, respond)))) => {
                 Poll::Ready(Next::Stream(Box::new(request), respond))

@@ -440,3 +440,31 @@ pub mod by_hyper {
             .await;
     }
 }
+
+/// The server answers a request that it does not read to the end, and closes. The client must get the answer, then a reset.
+pub async fn answer_precedes_reset(mut client: TcpStream, mut server: TcpStream) {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let answer = pattern(5, 20_000);
+    let serve = async {
+        server.read_u8().await.unwrap();
+        server.write_all(&answer).await.unwrap();
+        until(|| capture::socket::unsent(&server).unwrap() == 0).await;
+        server.set_zero_linger().unwrap();
+        drop(server);
+    };
+    let upload = async {
+        let block = vec![0; 1 << 16];
+        loop {
+            if let Err(error) = client.write_all(&block).await {
+                break error;
+            }
+        }
+    };
+    let ((), error) = soon(async { tokio::join!(serve, upload) }).await;
+    // EPIPE would mean that a FIN came first.
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+    let mut received = Vec::new();
+    soon(client.read_to_end(&mut received)).await.unwrap();
+    assert!(received == answer, "{} bytes", received.len());
+}

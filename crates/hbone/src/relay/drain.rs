@@ -1,0 +1,30 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Keeps a reset behind the data that arrived before it.
+//!
+//! Closing a socket with RST discards what the kernel has not sent, and resetting a stream of the h2 library discards its
+//! queued frames. A relay therefore forwards what the reset side had sent, waits for it to leave, and only then resets the
+//! other side. None of this runs before a reset.
+
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+/// How long a reset waits for a receiver that does not take the data ahead of it.
+pub const RESET_GRACE: Duration = Duration::from_secs(2);
+
+/// The kernel has no event for an empty send queue once FIN is queued, so it is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Waits until the kernel has sent everything written to the socket, or the connection is gone.
+pub(crate) async fn flushed(socket: &TcpStream) {
+    while capture::socket::unsent(socket).is_ok_and(|bytes| bytes > 0) && socket.peer_addr().is_ok()
+    {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Runs a step of draining for at most [`RESET_GRACE`]. Boxed, so that the timer adds nothing to a relay's size.
+pub(super) fn within_grace<F: Future>(step: F) -> impl Future {
+    Box::pin(timeout(RESET_GRACE, step))
+}
