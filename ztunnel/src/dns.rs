@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  app ── UDP or TCP 53 ──► 15053 ─► lookup ─┬─ names (pure): a service of the mesh ─► answer (pure)
-//!                                            └─ anything else ─► upstreams: ztunnel's resolv.conf, asked from inside the pod
+//!                                            └─ anything else ─► upstreams: the server that the pod addressed, asked from inside the pod
 //! ```
 //! A forwarded response differs from the upstream's in its id alone, with two exceptions: of a name that the mesh answers,
 //! "no such name" to a question for another record type becomes "no such record", since the name does exist; and where

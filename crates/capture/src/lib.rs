@@ -11,6 +11,7 @@
 //! All `unsafe` code of the project lives here. The crate knows nothing of pods, policies or protocols, and none of our
 //! other crates.
 
+pub mod conntrack;
 pub mod contract;
 pub mod memory;
 pub mod netns;

@@ -103,3 +103,22 @@ fn a_name_of_the_mesh_exists_whatever_record_is_asked_for() {
     assert_eq!(message.rcode, "NOERROR");
     assert_eq!(message.authorities[0].record_type, "SOA");
 }
+
+#[test]
+fn a_query_goes_to_the_server_that_the_pod_addressed() {
+    let (lab, _peace) = lab();
+    // This pod runs no DNS server, while the node's knows the name and its response is cached.
+    let server = lab.v4("outside/legacy", 0).unwrap().ip().to_string();
+    for transport in ["--udp", "--tcp"] {
+        let rcode = |question: &[&str]| {
+            let answered = ask(lab, "shop/client", &[question, &[transport]].concat());
+            answered.message().unwrap().rcode.clone()
+        };
+        assert_eq!(rcode(&["host.lab.example"]), "NOERROR");
+        assert_eq!(
+            rcode(&["host.lab.example", "--server", &server]),
+            "SERVFAIL"
+        );
+        assert_eq!(rcode(&["web.shop", "--server", &server]), "NOERROR");
+    }
+}

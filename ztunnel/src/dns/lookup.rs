@@ -5,13 +5,14 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use tracing::warn;
 
 use super::answer::{self, ExtendedError, Transport};
 use super::cache::Cache;
 use super::message::{self, Query, QueryError, Rcode};
 use super::names::{self, Decision, Name};
 use super::record::{Asked, By, Labels};
-use super::upstreams::UpstreamError;
+use super::upstreams::{UpstreamError, ask_server};
 use super::{QUERIES_PER_NODE, QUERIES_PER_POD, Resolver};
 use crate::failure::Failure;
 use crate::proxy::PodProxy;
@@ -69,6 +70,8 @@ pub(super) struct Arrival {
     pub(super) transport: Transport,
     pub(super) peer: SocketAddr,
     pub(super) listener: SocketAddr,
+    /// The original destination of a TCP connection. That of a datagram is looked up when it is needed.
+    pub(super) original: Option<SocketAddr>,
 }
 
 impl Resolver {
@@ -111,11 +114,20 @@ impl Resolver {
                 Some(answer::answer(&query, transport, &answer))
             }
             Decision::Forward(name) => {
+                if let Some(server) = self.custom_server(pod, arrival) {
+                    let asked = self
+                        .forward(pod, arrival, Some(server), &query, &labels)
+                        .await;
+                    return Some(match asked {
+                        Ok(response) => self.pass_on(pod, &query, response, name, By::Upstream),
+                        Err(refused) => refused,
+                    });
+                }
                 let known = cache.lock().response(&query, transport, Instant::now());
                 if let Some(response) = known {
                     return Some(self.pass_on(pod, &query, response, name, By::Cache));
                 }
-                let asked = self.forward(pod, arrival, &query, &labels).await;
+                let asked = self.forward(pod, arrival, None, &query, &labels).await;
                 Some(match asked {
                     Ok(response) => {
                         cache
@@ -127,6 +139,18 @@ impl Resolver {
                 })
             }
         }
+    }
+
+    /// The server that the pod addressed, unless it is one of the node's upstreams or this proxy itself.
+    fn custom_server(&self, pod: &PodProxy, arrival: Arrival) -> Option<SocketAddr> {
+        let port = arrival.listener.port();
+        let original = match arrival.transport {
+            Transport::Tcp => arrival.original,
+            Transport::Udp => capture::conntrack::original_udp_dst(&pod.netns, arrival.peer, port)
+                .inspect_err(|error| warn!(%error, "a DNS query's destination is unknown, using the node's servers"))
+                .ok()?,
+        };
+        original.filter(|server| server.port() != port && !self.upstreams.contains(*server))
     }
 
     /// What an upstream server has said, as far as it is true of a name of the mesh.
@@ -152,15 +176,20 @@ impl Resolver {
         &self,
         pod: &PodProxy,
         arrival: Arrival,
+        server: Option<SocketAddr>,
         query: &Query,
         labels: &Labels,
     ) -> Result<Vec<u8>, Vec<u8>> {
         self.lookups.forwarded(labels);
         let asked_at = Instant::now();
-        let asked = self
-            .upstreams
-            .ask(self.way(pod), query, arrival.transport)
-            .await;
+        let asked = match server {
+            Some(server) => ask_server(self.way(pod), server, query, arrival.transport).await,
+            None => {
+                self.upstreams
+                    .ask(self.way(pod), query, arrival.transport)
+                    .await
+            }
+        };
         match asked {
             Ok(response) => {
                 self.lookups.upstream_answered(labels, asked_at.elapsed());

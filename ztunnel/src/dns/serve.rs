@@ -163,6 +163,7 @@ impl Asking {
             transport: Transport::Udp,
             peer,
             listener,
+            original: None,
         };
         let places = match self.places() {
             Ok(places) => places,
@@ -218,12 +219,14 @@ impl Asking {
             Err(error) => return debug!(%peer, %error, "connection ended before it was served"),
         };
         let _ = socket.set_nodelay(true);
+        let original = capture::socket::original_dst(&socket).ok();
         let (reading, writing) = socket.into_split();
         let (responses, queue) = mpsc::channel(QUERIES_PER_CONNECTION);
         let arrival = Arrival {
             transport: Transport::Tcp,
             peer,
             listener,
+            original,
         };
         let idle_timeout = self.resolver.settings.tcp_idle_timeout;
         tokio::join!(

@@ -26,6 +26,8 @@ use super::resolv_conf::{ResolvConf, Turn};
 
 /// Everything that is tried for one query ends after this: no client waits longer.
 const LONGEST_QUERY: Duration = Duration::from_secs(10);
+/// The C library's default time-out for one server.
+const SINGLE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A server that didn't answer is asked last for this long.
 const DEMOTED_FOR: Duration = Duration::from_secs(30);
 /// How often the file is looked at.
@@ -118,6 +120,11 @@ impl Upstreams {
         self.conf.read().servers.clone()
     }
 
+    /// Whether a server is one of these.
+    pub fn contains(&self, server: SocketAddr) -> bool {
+        self.conf.read().servers.contains(&server)
+    }
+
     /// Asks until a server answers.
     ///
     /// # Errors
@@ -193,6 +200,24 @@ impl Upstreams {
 enum First {
     Yes,
     No,
+}
+
+/// Asks a server of the pod's own choice, once: retries and fallbacks are the pod's.
+///
+/// # Errors
+/// Names the server and what it did instead.
+pub async fn ask_server(
+    way: Way<'_>,
+    server: SocketAddr,
+    query: &Query,
+    transport: Transport,
+) -> Result<Vec<u8>, UpstreamError> {
+    let failure = match timeout(SINGLE_SERVER_TIMEOUT, once(way, server, query, transport)).await {
+        Ok(Ok(response)) => return Ok(response),
+        Ok(Err(error)) => format!("{server}: {error}"),
+        Err(_) => format!("{server}: no answer within {SINGLE_SERVER_TIMEOUT:?}"),
+    };
+    Err(UpstreamError::Silent(vec![failure]))
 }
 
 /// Another server may do what this one could not; as the C library's resolver has it.
