@@ -138,7 +138,7 @@ impl Verdict {
         let why = match &decision {
             Decision::Allow { rule: None } => "no ALLOW policy applies".to_owned(),
             Decision::Allow { rule: Some(rule) } => format!("allowed by policy {rule}"),
-            Decision::Deny { reason } => reason.to_string(),
+            Decision::Deny { reason } => reason.for_client(connection.identity),
         };
         Self {
             allowed: decision.is_allowed(),

@@ -135,6 +135,16 @@ pub enum DenyReason {
     },
 }
 
+impl DenyReason {
+    /// The reason for a client of this identity. It names a missing identity, which rules by principal or namespace never match.
+    pub fn for_client(&self, identity: Option<&SpiffeId>) -> String {
+        match (self, identity) {
+            (Self::Missing { .. }, _) | (_, Some(_)) => self.to_string(),
+            (_, None) => format!("{self}; the client connected in plaintext and has no identity"),
+        }
+    }
+}
+
 impl fmt::Display for DenyReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -50,8 +50,10 @@ impl PodProxy {
             }
             self.remember(facts);
             return match decision {
-                Decision::Allow { .. } => Ok(words(&decision)),
-                Decision::Deny { .. } => Err(Failure::Denied(words(&decision))),
+                Decision::Allow { .. } => Ok(words(&decision, facts.identity.as_ref())),
+                Decision::Deny { .. } => {
+                    Err(Failure::Denied(words(&decision, facts.identity.as_ref())))
+                }
             };
         }
     }
@@ -123,7 +125,7 @@ impl PodProxy {
                     port: facts.destination.port(),
                     count,
                     change,
-                    why: words(&then).to_string(),
+                    why: words(&then, connection.identity).to_string(),
                 });
             }
         }
@@ -144,10 +146,10 @@ impl PodProxy {
         let (src, dst) = (facts.source_ip, facts.destination);
         match self.shared.settings.decisions {
             DecisionLog::Info => {
-                info!(%src, %dst, identity, claimed, decision = &*words(decision), "policy decision")
+                info!(%src, %dst, identity, claimed, decision = &*words(decision, facts.identity.as_ref()), "policy decision")
             }
             DecisionLog::Debug => {
-                debug!(%src, %dst, identity, claimed, decision = &*words(decision), "policy decision")
+                debug!(%src, %dst, identity, claimed, decision = &*words(decision, facts.identity.as_ref()), "policy decision")
             }
         }
     }
@@ -181,9 +183,9 @@ impl PodProxy {
             match &decision {
                 Decision::Deny {
                     reason: DenyReason::Missing { .. },
-                } if waiting => Verdict::Keep(words(&decision)),
-                Decision::Deny { .. } => Verdict::Stop(words(&decision)),
-                Decision::Allow { .. } => Verdict::Keep(words(&decision)),
+                } if waiting => Verdict::Keep(words(&decision, facts.identity.as_ref())),
+                Decision::Deny { .. } => Verdict::Stop(words(&decision, facts.identity.as_ref())),
+                Decision::Allow { .. } => Verdict::Keep(words(&decision, facts.identity.as_ref())),
             }
         });
         if stopped > 0 {
@@ -208,10 +210,10 @@ fn count_dry_run(said: &mesh::DryRun) {
     .increment(1);
 }
 
-fn words(decision: &Decision) -> Arc<str> {
+fn words(decision: &Decision, identity: Option<&spiffe::SpiffeId>) -> Arc<str> {
     match decision {
         Decision::Allow { rule: None } => "allowed: no ALLOW policy applies".into(),
         Decision::Allow { rule: Some(rule) } => format!("allowed by policy {rule}").into(),
-        Decision::Deny { reason } => reason.to_string().into(),
+        Decision::Deny { reason } => reason.for_client(identity).into(),
     }
 }

@@ -675,3 +675,21 @@ fn a_policy_that_is_tried_counts_in_place_of_its_predecessor() {
     assert!(passes(&denying.trying(&policy("p", Action::Allow, &[all]))));
     assert!(!passes(&denying.trying(&policy("q", Action::Allow, &[]))));
 }
+
+#[test]
+fn a_denial_names_a_missing_identity() {
+    let reason = DenyReason::NotAllowed {
+        policy: PolicyName {
+            namespace: "shop".into(),
+            name: "a".into(),
+        },
+        others: 0,
+    };
+    assert!(
+        reason
+            .for_client(None)
+            .ends_with("shop/a; the client connected in plaintext and has no identity")
+    );
+    let identity = "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap();
+    assert_eq!(reason.for_client(Some(&identity)), reason.to_string());
+}
