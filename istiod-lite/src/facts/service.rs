@@ -220,6 +220,10 @@ fn ports(spec: &core::ServiceSpec, problems: &mut Vec<Problem>) -> Vec<ServicePo
             },
         });
     }
+    // Proxies look a port up by its number alone, and carry only TCP.
+    let tcp = ports.iter().filter(|port| port.speaks.is_some());
+    let tcp: Vec<u16> = tcp.map(|port| port.port).collect();
+    ports.retain(|port| port.speaks.is_some() || !tcp.contains(&port.port));
     ports
 }
 

@@ -17,7 +17,7 @@ pub struct Slice {
     pub ports: Vec<(String, u16)>,
     /// Pods that the slice points at. They are published as pods.
     pub pods: Vec<PodRef>,
-    /// Endpoints that are no pods.
+    /// Endpoints that are known by address only.
     pub endpoints: Vec<Endpoint>,
 }
 
@@ -53,17 +53,19 @@ pub fn read(slice: &discovery::EndpointSlice) -> Option<Read<Slice>> {
     let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
     for (position, endpoint) in slice.endpoints.iter().enumerate() {
         let target = endpoint.target_ref.as_ref();
-        if let Some(target) = target.filter(|target| target.kind.as_deref() == Some("Pod")) {
-            let same_namespace = target
+        // Any other reference does not identify a pod here. Like kube-proxy, the mesh then goes by the address.
+        if let Some(target) = target
+            && target.kind.as_deref() == Some("Pod")
+            && target
                 .namespace
                 .as_deref()
-                .is_none_or(|other| other == namespace);
-            if let (Some(name), Some(uid), true) = (&target.name, &target.uid, same_namespace) {
-                pods.push(PodRef {
-                    name: name.clone(),
-                    uid: uid.clone(),
-                });
-            }
+                .is_none_or(|other| other == namespace)
+            && let (Some(name), Some(uid)) = (&target.name, &target.uid)
+        {
+            pods.push(PodRef {
+                name: name.clone(),
+                uid: uid.clone(),
+            });
             continue;
         }
         let parsed: Result<Vec<IpAddr>, _> = endpoint.addresses.iter().map(|a| a.parse()).collect();
@@ -113,4 +115,31 @@ fn ports(slice: &discovery::EndpointSlice) -> Vec<(String, u16)> {
         Some((port.name.clone().unwrap_or_default(), number))
     })
     .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_reference_without_uid_or_to_another_namespace_counts_by_its_address() {
+        let slice = serde_json::from_value(json!({
+            "metadata": {"namespace": "shop", "labels": {wellknown::SERVICE_NAME: "web"}},
+            "addressType": "IPv4",
+            "endpoints": [
+                {"addresses": ["10.0.0.1"], "targetRef": {"kind": "Pod", "name": "a", "uid": "1"}},
+                {"addresses": ["10.0.0.2"], "targetRef": {"kind": "Pod", "name": "b"}},
+                {"addresses": ["10.0.0.3"], "targetRef": {"kind": "Pod", "name": "c", "uid": "3", "namespace": "other"}},
+            ],
+        }));
+        let facts = read(&slice.expect("a slice")).expect("of a service").facts;
+        assert_eq!(facts.pods.len(), 1);
+        let addresses = facts
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.addresses[0].to_string());
+        assert_eq!(addresses.collect::<Vec<_>>(), ["10.0.0.2", "10.0.0.3"]);
+    }
 }

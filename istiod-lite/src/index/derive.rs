@@ -86,8 +86,16 @@ impl Index {
         }));
         let services = here.services_of(&name.name, pod).into_iter();
         let services = services.map(|(service, facts)| {
+            let ports = if facts.selector.is_empty() {
+                let slices = here.slices_pointing_at(&name.name, pod);
+                let slices = slices.filter(|slice| slice.service == **service);
+                slices
+                    .flat_map(|slice| ports::slice_of_service(facts, slice))
+                    .collect()
+            } else {
+                ports::service_at_pod(facts, pod)
+            };
             let service = NamespacedName::new(name.namespace.clone(), service.clone());
-            let ports = ports::service_at_pod(facts, pod);
             (workload::service_key(&self.mesh, &service), ports)
         });
         let entries = self.entries_selecting(&name.namespace, here, &pod.labels);

@@ -253,19 +253,23 @@ impl Inhabitants {
     ) -> BTreeMap<&'a Arc<str>, &'a Service> {
         let selecting = self.services_selecting(&pod.labels);
         let pointing = self
-            .slices_by_pod
-            .get(name)
-            .into_iter()
-            .flatten()
-            .filter_map(|slice| self.slices.get(slice))
-            .filter(|slice| {
-                slice
-                    .pods
-                    .iter()
-                    .any(|pod_ref| pod_ref.name == name && pod_ref.uid == pod.uid)
-            })
+            .slices_pointing_at(name, pod)
             .filter_map(|slice| self.services.get_key_value(slice.service.as_str()));
         selecting.chain(pointing).collect()
+    }
+
+    /// The slices of this namespace that point at exactly this pod.
+    pub(super) fn slices_pointing_at<'a>(
+        &'a self,
+        name: &str,
+        pod: &Pod,
+    ) -> impl Iterator<Item = &'a Slice> {
+        let slices = self.slices_by_pod.get(name).into_iter().flatten();
+        let slices = slices.filter_map(|slice| self.slices.get(slice));
+        slices.filter(move |slice| {
+            let mut pods = slice.pods.iter();
+            pods.any(|pod_ref| pod_ref.name == name && pod_ref.uid == pod.uid)
+        })
     }
 
     /// The services of this namespace that select a workload with these labels.

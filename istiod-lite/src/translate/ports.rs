@@ -27,6 +27,17 @@ pub fn of_service(ports: &[ServicePort]) -> Vec<wire::Port> {
     ports.iter().map(port).collect()
 }
 
+/// The same for a Kubernetes Service. Without a selector `targetPort` is ignored: an endpoint has only its slice's ports.
+pub fn of_kubernetes_service(service: &Service) -> Vec<wire::Port> {
+    let mut ports = of_service(&service.ports);
+    if service.selector.is_empty() {
+        for port in &mut ports {
+            port.target_port = 0;
+        }
+    }
+    ports
+}
+
 /// The ports of a pod that backs a Service.
 pub fn service_at_pod(service: &Service, pod: &Pod) -> Vec<wire::Port> {
     each(&service.ports, |_, target| match target {
@@ -73,19 +84,8 @@ fn number(target: &TargetPort) -> Option<u16> {
     }
 }
 
-/// Of ports that share a number, as TCP and UDP may, all are listed, and the names of
-/// the last count for each: who reads the list can't tell them apart.
 fn each(ports: &[ServicePort], own: impl Fn(&str, &TargetPort) -> Option<u16>) -> Vec<wire::Port> {
-    let port = |port: &ServicePort| {
-        let sharing = ports.iter().rev();
-        let last = sharing.clone().find(|other| other.port == port.port);
-        let last = last.unwrap_or(port);
-        let target = match (&port.target, &last.target) {
-            (TargetPort::Named(_), TargetPort::Named(_)) => &last.target,
-            (own, _) => own,
-        };
-        Some(pair(port.port, own(&last.name, target)?))
-    };
+    let port = |port: &ServicePort| Some(pair(port.port, own(&port.name, &port.target)?));
     ports.iter().filter_map(port).collect()
 }
 
@@ -165,22 +165,22 @@ mod tests {
     }
 
     #[test]
-    fn ports_that_share_a_number_are_all_listed_with_the_names_of_the_last() {
-        let ports = json!([
-            {"port": 53, "name": "udp", "protocol": "UDP", "targetPort": "udp"},
-            {"port": 53, "name": "tcp", "targetPort": "web"}]);
-        check(
-            service_at_pod(&service(ports.clone()), &a_pod()),
-            &[(53, 8080), (53, 8080)],
-        );
-        check(of_service(&service(ports).ports), &[(53, 0), (53, 0)]);
-        let numbers = json!([
-            {"port": 53, "name": "udp", "protocol": "UDP", "targetPort": 5353},
-            {"port": 53, "name": "tcp", "targetPort": 53}]);
-        check(
-            service_at_pod(&service(numbers), &a_pod()),
-            &[(53, 5353), (53, 53)],
-        );
+    fn of_ports_that_share_a_number_only_tcp_counts() {
+        let udp = json!({"port": 53, "name": "udp", "protocol": "UDP", "targetPort": 5353});
+        let tcp = json!({"port": 53, "name": "tcp", "targetPort": "web"});
+        for ports in [json!([udp, tcp]), json!([tcp, udp])] {
+            let service = service(ports);
+            check(service_at_pod(&service, &a_pod()), &[(53, 8080)]);
+            check(of_service(&service.ports), &[(53, 0)]);
+        }
+    }
+
+    #[test]
+    fn a_service_without_selector_has_no_target_port_of_its_own() {
+        let mut service = service(json!([{"port": 80, "targetPort": 8080}]));
+        check(of_kubernetes_service(&service), &[(80, 0)]);
+        service.selector.insert("app".into(), "web".into());
+        check(of_kubernetes_service(&service), &[(80, 8080)]);
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub fn kubernetes(mesh: &Mesh, service: &Service, input: Input<'_>) -> wire::Ser
             .iter()
             .map(|ip| network_address(network, *ip))
             .collect(),
-        ports: ports::of_service(&service.ports),
+        ports: ports::of_kubernetes_service(service),
         load_balancing: load_balancing(
             inherited(service.distribution, service.distribution_said, namespace),
             service.membership,
