@@ -302,6 +302,10 @@ impl Exchange {
         self.grpc
     }
 
+    pub fn method(&self) -> &http::Method {
+        &self.method
+    }
+
     pub fn started_at(&self) -> Instant {
         self.started_at
     }

@@ -200,6 +200,13 @@ impl Reply {
             headers.entry(header::CONTENT_TYPE).or_insert(plain);
         }
         exchange.answered(status, response.headers());
+        if exchange.method() == http::Method::HEAD {
+            // hyper would send the body to an HTTP/2 client, for which that is a protocol error.
+            response
+                .headers_mut()
+                .insert(header::CONTENT_LENGTH, text.len().into());
+            return response.map(|()| crate::body::empty());
+        }
         response.map(|()| crate::body::text(text))
     }
 }

@@ -127,6 +127,17 @@ async fn http2_cookies_are_joined() {
 }
 
 #[tokio::test]
+async fn a_local_reply_to_head_has_no_body() {
+    let mut world = World::new().await;
+    let to = world.service("app", &[]);
+    world.serve("app", Protocol::Http1, vec![]);
+    let request = Request::head("http://app/").body(body::empty()).unwrap();
+    let response = soon(http2_client(&world, to).await.send_request(request)).await;
+    let response = answer(response.unwrap()).await;
+    assert_eq!((response.status, &*response.body), (503, ""));
+}
+
+#[tokio::test]
 async fn header_limits_follow_the_settings() {
     let limits = HeaderLimits {
         bytes: 8 << 10,
