@@ -3,6 +3,9 @@
 //!
 //! Run by `ENVOY=/path/to/envoy .ci/full envoy`.
 
+mod exchanges;
+mod peers;
+
 use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -15,7 +18,7 @@ use proto::waypoint::Protocol;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use waypoint::path::Normalization;
@@ -37,25 +40,32 @@ struct Envoy(Child);
 
 impl Envoy {
     /// Listens on `socket` and responds with the path that it would forward.
-    fn start(socket: &Path, mode: Normalization) -> Self {
-        let types = "type.googleapis.com/envoy.extensions.filters";
+    fn normalizing(socket: &Path, mode: Normalization) -> Self {
         let manager = json!({
-            "@type": format!("{types}.network.http_connection_manager.v3.HttpConnectionManager"),
-            "stat_prefix": "test",
             "normalize_path": mode != Normalization::None,
             "merge_slashes": !matches!(mode, Normalization::None | Normalization::Base),
             "path_with_escaped_slashes_action": match mode {
                 Normalization::DecodeAndMergeSlashes => "UNESCAPE_AND_FORWARD",
                 _ => "KEEP_UNCHANGED",
             },
-            "http_filters": [{"name": "router", "typed_config": {"@type": format!("{types}.http.router.v3.Router")}}],
             "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [{
                 "match": {"prefix": "/"},
                 "direct_response": {"status": 200},
                 "response_headers_to_add": [{"header": {"key": "x-path", "value": "%REQ(:path)%"}}],
             }]}]},
         });
-        let config = json!({"static_resources": {"listeners": [{
+        Self::start(socket, manager, &[])
+    }
+
+    /// Listens on `socket`, with these settings of the HTTP connection manager.
+    fn start(socket: &Path, mut manager: Value, clusters: &[Value]) -> Self {
+        let types = "type.googleapis.com/envoy.extensions.filters";
+        manager["@type"] =
+            format!("{types}.network.http_connection_manager.v3.HttpConnectionManager").into();
+        manager["stat_prefix"] = "test".into();
+        let router = json!({"@type": format!("{types}.http.router.v3.Router")});
+        manager["http_filters"] = json!([{"name": "router", "typed_config": router}]);
+        let config = json!({"static_resources": {"clusters": clusters, "listeners": [{
             "address": {"pipe": {"path": socket}},
             "filter_chains": [{"filters": [{"name": "http", "typed_config": manager}]}],
         }]}});
@@ -136,7 +146,7 @@ async fn paths_are_normalized_as_by_envoy_in_each_mode() {
         }));
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("envoy");
-        let mut envoy = Envoy::start(&socket, mode);
+        let mut envoy = Envoy::normalizing(&socket, mode);
         let mut theirs = client(soon(envoy.connect(&socket)).await).await;
         let mut ours = client(world.connect(to).await).await;
         let mut paths: Vec<_> = (1..=255).map(|byte| format!("/a%{byte:02x}b")).collect();
