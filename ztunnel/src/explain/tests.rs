@@ -179,7 +179,7 @@ fn plaintext_has_no_identity() {
         "shop/plain",
         &plain,
         false,
-        "not matched by the ALLOW policy shop/a",
+        "not matched by the ALLOW policy shop/a; the client connected in plaintext and has no identity",
     );
     // Past any waypoint.
     check(

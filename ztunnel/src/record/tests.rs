@@ -225,11 +225,14 @@ fn open_sockets_are_counted_per_reporter() {
 struct Kept(tokio::sync::mpsc::UnboundedSender<LogRecord>);
 
 impl ops::export::Deliver<LogRecord> for Kept {
-    async fn deliver(&mut self, batch: Vec<LogRecord>) -> Result<(), String> {
+    async fn deliver(&mut self, batch: Vec<LogRecord>) -> ops::export::Response {
         for record in batch {
-            self.0.send(record).map_err(|error| error.to_string())?;
+            self.0.send(record).expect("is read");
         }
-        Ok(())
+        ops::export::Response::Accepted {
+            rejected: 0,
+            message: String::new(),
+        }
     }
 }
 
