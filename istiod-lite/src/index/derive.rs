@@ -179,7 +179,10 @@ impl Index {
             .get(&name.name)?;
         let mut gateways = Vec::new();
         let targets = self.found(&policy.targets, &mut gateways);
-        let stricter = policy.stricter.as_deref();
+        let notes = policy.stricter.iter().cloned();
+        let notes = notes.chain(self.remote_ip_note(policy, &gateways));
+        let notes = notes.reduce(|first, second| format!("{first}; {second}"));
+        let stricter = notes.as_deref();
         let unasked = self.cannot_ask(policy);
         let at_waypoints =
             status::policies::waypoint_accepted(&targets, stricter, unasked.as_deref());

@@ -121,6 +121,32 @@ impl Index {
         ))
     }
 
+    /// Says how a policy on the client's remote address differs from Istio, unless all its waypoints name trusted gateways.
+    pub(super) fn remote_ip_note(
+        &self,
+        policy: &Policy,
+        gateways: &[NamespacedName],
+    ) -> Option<String> {
+        let rules = policy.for_waypoints.iter().flat_map(|policy| &policy.rules);
+        let matches = rules
+            .flat_map(|rule| &rule.clauses)
+            .flat_map(|clause| &clause.matches);
+        let mut conditions = matches.flat_map(|one| &one.conditions);
+        let is_configured = |name| {
+            let gateway = self.world.gateway(name);
+            gateway.is_some_and(|(gateway, _)| !gateway.trusted_gateways.is_empty())
+        };
+        let differs = conditions.any(|one| one.attribute() == wire::Attribute::RemoteIp)
+            && (gateways.is_empty() || !gateways.iter().all(is_configured));
+        differs.then(|| {
+            format!(
+                "unlike in Istio, remoteIpBlocks and remote.ip use X-Forwarded-For only if the waypoint's {} \
+                 annotation names the client, or the mesh sets numTrustedProxies",
+                crate::wellknown::TRUSTED_GATEWAYS
+            )
+        })
+    }
+
     /// What the author of a RequestAuthentication is told.
     pub(super) fn derive_authentication(&self, name: &NamespacedName) -> Option<Derived> {
         let here = self.world.inhabitants(&name.namespace)?;
