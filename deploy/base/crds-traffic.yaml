@@ -962,6 +962,10 @@ spec:
                             items:
                               type: string
                             type: array
+                          allowOrigin:
+                            items:
+                              type: string
+                            type: array
                           allowOrigins:
                             items:
                               properties:
@@ -1030,6 +1034,8 @@ spec:
                             properties:
                               fixedDelay:
                                 type: string
+                              percent:
+                                type: integer
                               percentage:
                                 properties:
                                   value:
@@ -1190,6 +1196,8 @@ spec:
                             type: string
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
+                      mirrorPercent:
+                        type: integer
                       mirrorPercentage:
                         properties:
                           value:
@@ -1235,6 +1243,8 @@ spec:
                             type: string
                           port:
                             type: integer
+                          prefixRewrite:
+                            type: string
                           redirectCode:
                             type: integer
                           scheme:

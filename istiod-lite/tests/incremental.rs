@@ -147,13 +147,22 @@ fn pod() -> impl Strategy<Value = Object> {
 fn service() -> impl Strategy<Value = Object> {
     let target = prop_oneof![Just(json!("web")), Just(json!("other")), Just(json!(80))];
     let place = (namespace(), name());
-    (place, labels(), waypoint(), target, bypass()).prop_map(
-        |((namespace, name), selector, waypoint, target, bypass)| {
+    let alias = prop::option::weighted(
+        0.2,
+        one_of(&[
+            "a.example.com",
+            "a.x.svc.cluster.local",
+            "b.y.svc.cluster.local",
+        ]),
+    );
+    (place, labels(), waypoint(), target, bypass(), alias).prop_map(
+        |((namespace, name), selector, waypoint, target, bypass, alias)| {
             object::<kinds::Service>(json!({
                 "metadata": {"name": name, "namespace": namespace,
                              "annotations": with_bypass(json!({}), bypass),
                              "labels": with_waypoint(json!({}), waypoint)},
                 "spec": {"clusterIP": "10.9.0.1", "selector": selector,
+                         "type": alias.map(|_| "ExternalName"), "externalName": alias,
                          "ports": [{"name": "p", "port": 80, "targetPort": target}]},
             }))
         },

@@ -647,6 +647,7 @@ fn waypoint_traffic_policies() {
             interval: seconds(6),
         }),
         limits: Some(waypoint::ConnectionLimits {
+            http_version: 0,
             connections: 1,
             pending: 2,
             requests: 3,
@@ -723,6 +724,7 @@ fn waypoint_localities_and_tls() {
     );
     let policy = waypoint::TrafficPolicy {
         tls: Some(waypoint::Tls {
+            server_name_from_request: false,
             server_name: text("s"),
             subject_alt_names: vec![text("n")],
             authorities: text("a"),

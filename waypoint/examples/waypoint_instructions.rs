@@ -147,6 +147,7 @@ fn requests(routes: usize, times: usize) {
             query: target.query,
             headers,
             claims: None,
+            downstream: None,
         };
         let table = service.port(80).and_then(|port| port.table("shop"));
         let Some(Table::Http(table)) = table else {

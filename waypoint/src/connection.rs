@@ -179,7 +179,13 @@ async fn listen(
             sleep(SILENCE).await;
         }
         let (waypoint, arrival) = (&conversation.waypoint, &conversation.arrival);
-        upstream::connect(waypoint, arrival, &conversation.destination).await
+        upstream::connect_as_requested(
+            waypoint,
+            arrival,
+            &conversation.destination,
+            conversation.requested(None),
+        )
+        .await
     };
     let mut connecting = pin!(connecting);
     let stop = conversation.tracked.stop();

@@ -9,6 +9,7 @@ mod carried;
 pub mod declared;
 mod observed;
 mod queue;
+pub mod requested;
 mod snapshot;
 mod way;
 
@@ -25,6 +26,7 @@ use tracing::warn;
 use self::carried::Carried;
 use self::observed::Asked as OfService;
 pub use self::observed::{Begun, Observed};
+pub use self::requested::Requested;
 use self::snapshot::Snapshot;
 use self::way::Asker;
 pub use self::way::{Choice, Chosen, Gateway, Place, Way};
@@ -71,6 +73,8 @@ pub struct Asked<'a> {
     pub tried: &'a [Endpoint],
     /// The client, unless this waypoint asks for itself.
     pub speaks_for: Option<&'a SpiffeId>,
+    /// For services whose endpoint the client chooses.
+    pub requested: Requested<'a>,
 }
 
 /// An endpoint that is avoided now.
@@ -148,6 +152,16 @@ impl Endpoints {
         let now = known.mesh.service(&service.namespace, &service.hostname);
         let service = now.unwrap_or(service);
         let pod = own_workload(&known.mesh, own)?;
+        if requested::is_passthrough(&known.mesh, service) {
+            if !asked.tried.is_empty() {
+                return Err(Failure::NoEndpoint {
+                    name: format!("service {}", service.key()).into(),
+                    reason: mesh::NoEndpoint::AllTried,
+                });
+            }
+            let choice = asked.requested.original_destination(own, service, port)?;
+            return with_tls(choice, service, asked.policy);
+        }
         let standings = self.standings.read();
         let seen = Seen {
             standings: &standings,
@@ -172,11 +186,11 @@ impl Endpoints {
             pod,
             seen,
         };
-        let choice = asker.endpoint(&picked, (service, port), rng)?;
-        Ok(Choice {
-            tls: asked.policy.tls.clone(),
-            ..choice
-        })
+        let mut choice = asker.endpoint(&picked, (service, port), rng)?;
+        asked
+            .requested
+            .under_wildcard(&known.mesh, service, &mut choice)?;
+        with_tls(choice, service, asked.policy)
     }
 
     /// An attempt to connect to an endpoint of an observed destination.
@@ -251,6 +265,26 @@ impl Endpoints {
         let outliers = outliers.map(|(endpoint, left)| out(&endpoint, "answers with errors", left));
         failing.chain(outliers).collect()
     }
+}
+
+/// Adds the TLS that a policy begins with the endpoint.
+fn with_tls(
+    mut choice: Choice,
+    service: &Service,
+    policy: &TrafficPolicy,
+) -> Result<Choice, Failure> {
+    let host = match &choice.place {
+        Place::Requested(host, _) => Some(&**host),
+        Place::At(_) | Place::Named(..) | Place::Original(_) => None,
+    };
+    let tls = policy.tls.as_ref().map(|tls| {
+        tls.for_host(host).ok_or_else(|| Failure::TlsSettings {
+            server: service.hostname.as_ref().into(),
+            reason: "its DestinationRule sets no tls.sni, and the endpoint is not a host that the client named".into(),
+        })
+    });
+    choice.tls = tls.transpose()?;
+    Ok(choice)
 }
 
 impl Account {

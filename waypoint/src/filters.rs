@@ -13,12 +13,13 @@
 pub mod cors;
 pub mod headers;
 pub mod location;
+mod template;
 
-use http::HeaderValue;
-use http::header::HeaderMap;
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+use proto::waypoint::Dialect;
 use proto::waypoint::http_filter::Kind;
 
-use crate::route::{BadDestination, Destination};
+use crate::route::{BadDestination, Destination, Request};
 use crate::split::Fraction;
 pub use cors::Cors;
 pub use headers::HeaderEdit;
@@ -88,7 +89,10 @@ impl Filters {
     ///
     /// # Errors
     /// If one can't be honoured.
-    pub fn compile(filters: &[proto::waypoint::HttpFilter]) -> Result<Self, BadFilter> {
+    pub fn compile(
+        filters: &[proto::waypoint::HttpFilter],
+        dialect: Dialect,
+    ) -> Result<Self, BadFilter> {
         if filters.len() > MOST {
             return Err(BadFilter::Many(filters.len()));
         }
@@ -107,20 +111,24 @@ impl Filters {
                     once(&mut compiled.response, edit, "response header")?;
                 }
                 Kind::Redirect(redirect) => {
-                    let redirect = Redirect::compile(redirect);
+                    let redirect = Redirect::compile(redirect, dialect);
                     let redirect =
                         redirect.map_err(|error| BadFilter::Change("redirect", error))?;
                     once(&mut compiled.redirect, redirect, "redirect")?;
                 }
                 Kind::Rewrite(rewrite) => {
-                    let rewrite = Rewrite::compile(rewrite);
+                    let rewrite = Rewrite::compile(rewrite, dialect);
                     let rewrite = rewrite.map_err(|error| BadFilter::Change("rewrite", error))?;
                     once(&mut compiled.rewrite, rewrite, "rewrite")?;
                 }
                 Kind::Mirror(mirror) => mirrors.extend(compile_mirror(mirror)?),
-                Kind::Cors(cors) => {
-                    let cors = Cors::compile(cors).map_err(BadFilter::Cors)?;
-                    once(&mut compiled.cors, cors, "CORS")?;
+                Kind::Cors(wire) => {
+                    let cors = Cors::compile(wire).map_err(BadFilter::Cors)?;
+                    once(
+                        &mut compiled.cors,
+                        cors.in_dialect(dialect, wire.max_age),
+                        "CORS",
+                    )?;
                 }
                 Kind::Unknown(name) => return Err(BadFilter::Unknown(name.clone())),
             }
@@ -146,23 +154,50 @@ impl Filters {
         paths.any(|path| matches!(path, PathChange::Prefix(_)))
     }
 
-    /// Changes the headers of a request.
-    pub fn edit_request(&self, headers: &mut HeaderMap) {
-        if let Some(edit) = &self.request {
-            edit.apply(headers);
-        }
-    }
-
-    /// Changes the headers of a response.
-    pub fn edit_response(&self, headers: &mut HeaderMap) {
-        if let Some(edit) = &self.response {
-            edit.apply(headers);
+    /// Fills in the header values that depend on the request.
+    pub fn bind(&self, request: &Request<'_>) -> Bound<'_> {
+        let expand = |edit: &Option<HeaderEdit>| {
+            edit.as_ref()
+                .map(|edit| edit.expand(request))
+                .unwrap_or_default()
+        };
+        Bound {
+            filters: self,
+            request: expand(&self.request),
+            response: expand(&self.response),
         }
     }
 
     /// The host that the backend is to see; none for that of the request.
     pub fn host(&self) -> Option<&HeaderValue> {
         self.rewrite.as_ref()?.host.as_ref()
+    }
+}
+
+/// Filters with the values of their header templates for one request.
+#[derive(Debug, Clone)]
+pub struct Bound<'f> {
+    /// The filters themselves.
+    pub filters: &'f Filters,
+    request: Box<[(HeaderName, HeaderValue)]>,
+    response: Box<[(HeaderName, HeaderValue)]>,
+}
+
+impl Bound<'_> {
+    /// Changes the headers of the request.
+    pub fn edit_request(&self, headers: &mut HeaderMap) {
+        if let Some(edit) = &self.filters.request {
+            edit.apply(headers);
+            headers::append(headers, &self.request);
+        }
+    }
+
+    /// Changes the headers of its response.
+    pub fn edit_response(&self, headers: &mut HeaderMap) {
+        if let Some(edit) = &self.filters.response {
+            edit.apply(headers);
+            headers::append(headers, &self.response);
+        }
     }
 }
 

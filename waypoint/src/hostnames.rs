@@ -42,17 +42,29 @@ impl Hostnames {
     /// Its host has none; another endpoint may do better.
     pub async fn settle(&self, choice: Choice, preferred: IpAddr) -> Result<Chosen, Failure> {
         let address = match &choice.place {
-            Place::At(address) => *address,
-            Place::Named(host, port) => {
-                let found = self.resolve(host, preferred).await;
-                let ip = found.map_err(|error| Failure::Unresolved {
-                    host: host.clone(),
-                    error,
-                })?;
-                SocketAddr::new(ip, *port)
+            Place::At(address) | Place::Original(address) => *address,
+            Place::Named(host, port) => self.address(host, *port, preferred).await?,
+            // The final dot keeps a client's name out of the search domains.
+            Place::Requested(host, port) => {
+                self.address(&format!("{host}.").into(), *port, preferred)
+                    .await?
             }
         };
         Ok(choice.at(address))
+    }
+
+    async fn address(
+        &self,
+        host: &Arc<str>,
+        port: u16,
+        preferred: IpAddr,
+    ) -> Result<SocketAddr, Failure> {
+        let found = self.resolve(host, preferred).await;
+        let ip = found.map_err(|error| Failure::Unresolved {
+            host: host.clone(),
+            error,
+        })?;
+        Ok(SocketAddr::new(ip, port))
     }
 
     async fn resolve(&self, host: &Arc<str>, preferred: IpAddr) -> Result<IpAddr, Arc<str>> {
@@ -99,17 +111,29 @@ async fn ask(host: &str) -> Answer {
     }
 }
 
+/// Whether a name may be `service`, `service.namespace` or end in `.svc`, which the pod's search domains complete.
+fn is_short(host: &str) -> bool {
+    host.matches('.').count() < 2 || host.rsplit('.').next() == Some("svc")
+}
+
 async fn look_up(host: &str) -> Result<Arc<[IpAddr]>, Arc<str>> {
     // A wildcard stands for names, and is none.
     if host.contains('*') {
         return Err("it is no host name".into());
     }
-    let mut name = host.to_owned();
-    // Whole as it is: no domain of the pod's belongs behind it.
-    if host.parse::<IpAddr>().is_err() && !host.ends_with('.') {
-        name.push('.');
-    }
-    let found = timeout(PATIENCE, lookup_host((name, 0))).await;
+    let lookups = async {
+        let is_absolute = host.ends_with('.') || host.parse::<IpAddr>().is_ok();
+        let name = if is_absolute {
+            host.to_owned()
+        } else {
+            format!("{host}.")
+        };
+        match lookup_host((name, 0)).await {
+            Err(_) if !is_absolute && is_short(host) => lookup_host((host.to_owned(), 0)).await,
+            found => found,
+        }
+    };
+    let found = timeout(PATIENCE, lookups).await;
     let found = found.map_err(|_| format!("it was not resolved within {PATIENCE:?}"))?;
     let found = found.map_err(|error| error.to_string())?;
     // Nobody's name leads to this pod's own ports.

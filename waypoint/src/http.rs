@@ -33,6 +33,7 @@ use self::wire::{Again, Answering, Back, Heads, Watch, linger};
 use crate::connections::Tracked;
 use crate::destination::Destination;
 use crate::detect::{self, Spoken};
+use crate::endpoints::Requested;
 use crate::failure::Failure;
 use crate::listener::Arrival;
 use crate::memory::OfService;
@@ -119,6 +120,14 @@ impl Conversation {
         service.is_some_and(|service| is_other(&service.namespace))
             || (is_other(&self.waypoint.own.namespace)
                 && backends.any(|to| is_other(&to.namespace)))
+    }
+
+    /// What the client asked for, with the host of one request or its TLS server name.
+    pub fn requested<'a>(&'a self, host: Option<&'a str>) -> Requested<'a> {
+        Requested {
+            dialled: Some(&self.arrival.request.authority),
+            host,
+        }
     }
 
     /// Made with the first request.

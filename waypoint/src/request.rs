@@ -103,6 +103,7 @@ pub async fn respond(
         Err(reply) => {
             let mut exchange = life.exchange;
             let mut response = reply.response(&mut exchange);
+            life.for_client.allow_origin(response.headers_mut());
             life.for_client.tell(&mut response);
             Ok(response.map(|body| Downward::new(body, exchange, None, None)))
         }
@@ -151,12 +152,18 @@ impl Life<'_> {
         let token = self.authenticate(&rules, &mut head, &asked)?;
         body.forbid_trailers(rules.claim_headers());
         self.authorize(&rules, (&head, &asked), token.as_ref(), tried)?;
+        // Routes may copy it into another header.
+        self.ensure_request_id(&mut head.headers);
         let port = self.port()?;
         let answer = self.route(
             port.as_ref().map(PortNow::get),
             (&head, &asked),
             token.as_ref(),
         );
+        self.for_client.cors = answer
+            .as_ref()
+            .and_then(|answer| answer.cors_headers(&head.headers))
+            .map(Box::new);
         let taken = match answer.as_ref().and_then(Answer::rule) {
             Some(rule) => self.limit(rule, &head.headers)?,
             None => None,
@@ -214,6 +221,7 @@ impl Life<'_> {
                 is_empty,
             );
         }
+        let target = target.for_request(&outgoing.headers);
         let asked = Asked {
             head: outgoing,
             body: (!is_empty).then_some(body),
@@ -301,10 +309,11 @@ impl Life<'_> {
                 edits.apply(&mut headers);
                 (Some(rule), Reply::made(status, headers, "redirected"))
             }
-            Here::Preflight { rule, headers } => {
-                let status = StatusCode::NO_CONTENT;
-                (Some(rule), Reply::made(status, headers, "preflight"))
-            }
+            Here::Preflight {
+                status,
+                rule,
+                headers,
+            } => (Some(rule), Reply::made(status, headers, "preflight")),
             Here::Direct {
                 rule,
                 response,

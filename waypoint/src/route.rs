@@ -21,12 +21,15 @@ mod reason;
 mod rule;
 mod tcp;
 
+use std::borrow::Cow;
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use mesh::NamespacedHostname;
 use serde_json::{Map, Value};
+use spiffe::SpiffeId;
 
 use crate::authz::{BadPolicy, Policy};
 use crate::pattern;
@@ -59,6 +62,52 @@ pub struct Request<'r> {
     pub headers: &'r HeaderMap,
     /// Of a token that was verified.
     pub claims: Option<&'r Map<String, Value>>,
+    /// None where a request is only explained.
+    pub downstream: Option<Downstream<'r>>,
+}
+
+/// The client's connection, for variables in header values.
+#[derive(Debug, Clone, Copy)]
+pub struct Downstream<'r> {
+    /// The client's end of its tunnel.
+    pub remote: SocketAddr,
+    /// The address that the client dialled.
+    pub local: SocketAddr,
+    /// As its tunnel has proven it.
+    pub identity: &'r SpiffeId,
+    /// The client's version of HTTP.
+    pub version: http::Version,
+}
+
+/// A part of the request line that routes name like a header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PseudoHeader {
+    Authority,
+    Method,
+    Path,
+    Scheme,
+}
+
+impl PseudoHeader {
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Some(match name {
+            ":authority" => Self::Authority,
+            ":method" => Self::Method,
+            ":path" => Self::Path,
+            ":scheme" => Self::Scheme,
+            _ => return None,
+        })
+    }
+
+    pub(crate) fn of<'r>(self, request: &Request<'r>) -> Cow<'r, str> {
+        match (self, request.query) {
+            (Self::Authority, _) => request.authority.into(),
+            (Self::Method, _) => request.method.as_str().into(),
+            (Self::Path, None) => request.path.into(),
+            (Self::Path, Some(query)) => format!("{}?{query}", request.path).into(),
+            (Self::Scheme, _) => request.scheme.into(),
+        }
+    }
 }
 
 /// What becomes of a request.
@@ -84,8 +133,10 @@ pub enum Here<'t> {
         /// What is done to the answer's other headers.
         edits: ResponseEdits<'t>,
     },
-    /// A browser's question about cross-origin requests is answered 204.
+    /// A browser's question about cross-origin requests is answered.
     Preflight {
+        /// 204, or 200 for a VirtualService.
+        status: StatusCode,
         /// By this rule.
         rule: &'t Rule,
         /// All that it has.
@@ -121,6 +172,15 @@ impl<'t> Answer<'t> {
             ) => Some(rule),
             Self::Here(Here::Refuse { rule, .. }) => *rule,
         }
+    }
+
+    /// The CORS headers for an error that the waypoint makes itself, so that the script can read it.
+    pub fn cors_headers(&self, headers: &HeaderMap) -> Option<HeaderMap> {
+        let cors = match self {
+            Self::Forward(forward) => forward.cors(),
+            Self::Here(_) => self.rule()?.cors(),
+        };
+        cors?.headers_for(headers)
     }
 }
 

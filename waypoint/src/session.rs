@@ -35,7 +35,12 @@ pub struct Session {
 
 #[derive(Debug, Clone)]
 enum Carrier {
-    Cookie(Box<str>),
+    Cookie {
+        name: Box<str>,
+        path: Box<str>,
+        /// Whether the browser is told the absolute timeout.
+        has_max_age: bool,
+    },
     Header(HeaderName),
 }
 
@@ -79,7 +84,21 @@ impl Session {
                 // A token as a header's name is (RFC 6265 §4.1.1), but case counts.
                 let token = HeaderName::from_bytes(name.as_bytes());
                 token.map_err(|_| bad(format!("{name:?} is not a cookie's name")))?;
-                Carrier::Cookie(name.into())
+                let path = match wire.cookie_path.as_str() {
+                    "" => "/",
+                    path => path,
+                };
+                if !path
+                    .bytes()
+                    .all(|byte| byte.is_ascii_graphic() && byte != b';')
+                {
+                    return Err(bad(format!("{path:?} is not a cookie's path")));
+                }
+                Carrier::Cookie {
+                    name: name.into(),
+                    path: path.into(),
+                    has_max_age: !wire.session_cookie,
+                }
             }
             Ok(Wire::Header) => {
                 let header = route_header(&name).map_err(|error| bad(error.to_string()))?;
@@ -101,7 +120,7 @@ impl Session {
     pub fn read(&self, headers: &HeaderMap, now: UnixTime) -> Option<Pin> {
         let pin = match &self.carrier {
             Carrier::Header(name) => Pin::decode(headers.get(name)?.as_bytes()),
-            Carrier::Cookie(name) => {
+            Carrier::Cookie { name, .. } => {
                 let lines = headers.get_all(header::COOKIE).iter();
                 let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
                 let mut values = cookies.take(MOST_COOKIES).filter_map(|cookie| {
@@ -148,19 +167,24 @@ impl Session {
         .encode();
         let (name, value) = match &self.carrier {
             Carrier::Header(name) => (name.clone(), token),
-            Carrier::Cookie(name) => {
+            Carrier::Cookie {
+                name,
+                path,
+                has_max_age,
+            } => {
                 let age = self
                     .absolute
+                    .filter(|_| *has_max_age)
                     .map(|absolute| absolute - now.0.saturating_sub(begun.0).min(absolute));
                 let age = age.map_or(String::new(), |age| format!("; Max-Age={age}"));
-                let cookie = format!("{name}={token}; Path=/; HttpOnly; SameSite=Lax{age}");
+                let cookie = format!("{name}={token}; Path={path}; HttpOnly; SameSite=Lax{age}");
                 (header::SET_COOKIE, cookie)
             }
         };
         if let Ok(value) = HeaderValue::try_from(value) {
             match self.carrier {
                 Carrier::Header(_) => drop(headers.insert(name, value)),
-                Carrier::Cookie(_) => drop(headers.try_append(name, value)),
+                Carrier::Cookie { .. } => drop(headers.try_append(name, value)),
             }
         }
     }

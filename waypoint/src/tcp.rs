@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use crate::authorize::Rules;
 use crate::destination::Destination;
+use crate::endpoints::requested;
 use crate::failure::{Failure, Flag};
 use crate::foreign::{Backend, Routed};
 use crate::hello::{self, Asked, Hello};
@@ -88,12 +89,17 @@ fn looks(conversation: &Conversation) -> Result<Looks, Failure> {
         return Ok(Looks::Not);
     }
     let facts = conversation.tracked.facts();
-    let rules = Rules::of(&conversation.waypoint.state.read(), facts.service.as_ref())?;
-    Ok(match (rules.look_at_server_names(), is_routed) {
-        (true, _) => Looks::BeforeDeciding,
-        (false, true) => Looks::ToRoute,
-        (false, false) => Looks::Not,
-    })
+    let known = conversation.waypoint.state.read();
+    let rules = Rules::of(&known, facts.service.as_ref())?;
+    let service = conversation.destination.service();
+    let is_dynamic = service.is_some_and(|service| requested::is_dynamic(&known.mesh, service));
+    Ok(
+        match (rules.look_at_server_names(), is_routed || is_dynamic) {
+            (true, _) => Looks::BeforeDeciding,
+            (false, true) => Looks::ToRoute,
+            (false, false) => Looks::Not,
+        },
+    )
 }
 
 /// What can be decided before the client says anything.
@@ -224,13 +230,16 @@ async fn connect(
         ..
     } = conversation;
     let client = arrival.identity.namespace();
+    let requested = conversation.requested(server_name);
     let (answer, namespace) = match meant.port().and_then(|port| port.table(client)) {
         Some(Table::Tcp(table)) => (table.answer(&mut rand::rng()), Some(table.namespace())),
         Some(Table::Tls(table)) => (
             table.answer(server_name, &mut rand::rng()),
             table.namespace(server_name),
         ),
-        Some(Table::Http(_)) | None => return upstream::connect(waypoint, arrival, meant).await,
+        Some(Table::Http(_)) | None => {
+            return upstream::connect_as_requested(waypoint, arrival, meant, requested).await;
+        }
     };
     let to = answer.map_err(|reason| Failure::Routed {
         flag: Flag::NoRoute,
@@ -259,7 +268,8 @@ async fn connect(
             caller,
         }
     };
-    let upstream = upstream::connect(waypoint, arrival, &destination).await?;
+    let upstream =
+        upstream::connect_as_requested(waypoint, arrival, &destination, requested).await?;
     if is_foreign {
         let routed = facts.routed.get_or_init(|| {
             Box::new(Routed {

@@ -31,6 +31,8 @@ use crate::upstream::Version;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Tls {
     server: ServerName<'static>,
+    /// `server` is only a domain, and the client names the host.
+    from_request: bool,
     /// Of these one has to be the server's; none: the name that it is asked by.
     names: Arc<[Name]>,
     authorities: Authorities,
@@ -66,6 +68,18 @@ struct Shown {
 }
 
 impl Tls {
+    /// With the host that the client named as the server's name, if the rule leaves that to it. None if there is no such host.
+    pub fn for_host(self: &Arc<Self>, host: Option<&str>) -> Option<Arc<Self>> {
+        if !self.from_request {
+            return Some(Arc::clone(self));
+        }
+        let server = ServerName::try_from(host?.to_owned()).ok()?;
+        Some(Arc::new(Self {
+            server,
+            ..Self::clone(self)
+        }))
+    }
+
     /// Whether the server is shown a client certificate.
     pub fn has_client_certificate(&self) -> bool {
         self.shown.is_some()
@@ -95,6 +109,7 @@ impl Tls {
         Ok(Self {
             server: named
                 .map_err(|_| format!("tls.server_name: {:?} is none", wire.server_name))?,
+            from_request: wire.server_name_from_request,
             names: names.collect::<Result<_, _>>()?,
             authorities,
             shown: wire.certificate.as_ref().map(|shown| Shown {

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use crate::destination::Destination;
-use crate::endpoints::{Asked, Begun, Choice, Chosen, Using, Way};
+use crate::endpoints::{Asked, Begun, Choice, Chosen, Place, Requested, Using, Way, requested};
 use crate::failure::Failure;
 use crate::listener::Arrival;
 use crate::resilience::affinity::Facts;
@@ -65,6 +65,16 @@ pub async fn connect(
     arrival: &Arrival,
     destination: &Destination,
 ) -> Result<Upstream, Failure> {
+    connect_as_requested(waypoint, arrival, destination, Requested::default()).await
+}
+
+/// As [`connect`], for a client that may choose the endpoint.
+pub async fn connect_as_requested(
+    waypoint: &Waypoint,
+    arrival: &Arrival,
+    destination: &Destination,
+    requested: Requested<'_>,
+) -> Result<Upstream, Failure> {
     let policy = destination.policy();
     let observed = waypoint.endpoints.observed(destination);
     let begun = observed.begin(Work::Connection, &policy.limits)?;
@@ -90,6 +100,7 @@ pub async fn connect(
                 pin: None,
                 tried: &tried,
                 speaks_for: Some(&arrival.identity),
+                requested,
             };
             let endpoints = &waypoint.endpoints;
             endpoints.choose(&known, &waypoint.own, wanted, &mut rand::rng())
@@ -139,11 +150,15 @@ pub async fn settle(
     destination: &Destination,
     choice: Choice,
 ) -> Result<Chosen, Failure> {
+    let is_requested = matches!(choice.place, Place::Original(_) | Place::Requested(..));
     let mut chosen = waypoint
         .hostnames
         .settle(choice, waypoint.own.address)
         .await?;
-    if chosen.workload.is_declared() && !matches!(chosen.way, Way::Gateway(_)) {
+    if is_requested && let Some(service) = destination.service() {
+        let mesh = &waypoint.state.read().mesh;
+        requested::check_address(mesh, &waypoint.own.network, service, chosen.address.ip())?;
+    } else if chosen.workload.is_declared() && !matches!(chosen.way, Way::Gateway(_)) {
         let mesh = &waypoint.state.read().mesh;
         let own = crate::destination::own_workload(mesh, &waypoint.own)?;
         chosen = crate::endpoints::declared::follow(mesh, own, chosen, &mut rand::rng())?;

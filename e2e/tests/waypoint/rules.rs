@@ -52,7 +52,7 @@ spec:
   - match: [{uri: {exact: /tea}}]
     directResponse: {status: 418, body: {string: short and stout}}
   - match: [{uri: {prefix: /broken}}]
-    fault: {abort: {httpStatus: 507}, delay: {fixedDelay: 200ms}}
+    fault: {abort: {httpStatus: 507, percentage: {value: 100}}, delay: {fixedDelay: 200ms, percent: 100}}
     route: [{destination: {host: books}}]
   - match: [{uri: {prefix: /v1/}}]
     rewrite: {uriRegexRewrite: {match: "^/v([0-9]+)/(.*)$", rewrite: '/\2/of/\1'}}

@@ -114,6 +114,7 @@ fn asked(head: &[u8], service: Option<&Service>) {
                 path: &normal,
                 query: target.query,
                 headers: &headers,
+                downstream: None,
                 claims: None,
             };
             match twice(|rng| table.answer(&request, NOW, rng)) {

@@ -136,6 +136,12 @@ fn rule(rule: &wire::HttpRule) -> Value {
                 said.push_str(&format!(", {} {what}", seconds(time)));
             }
         }
+        if !session.cookie_path.is_empty() {
+            said.push_str(&format!(", path {}", session.cookie_path));
+        }
+        if !session.session_cookie {
+            said.push_str(", permanent");
+        }
         out.add("session", said);
     }
     out.add("invalid", &rule.invalid);
@@ -255,7 +261,26 @@ fn modifier(headers: &wire::HeaderModifier) -> String {
         .iter()
         .map(|h| format!("{}+={}", h.name, h.value));
     let remove = headers.remove.iter().map(|name| format!("-{name}"));
-    set.chain(add).chain(remove).collect::<Vec<_>>().join(", ")
+    let templates = headers.templates.iter().map(template);
+    set.chain(add)
+        .chain(remove)
+        .chain(templates)
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+fn template(template: &wire::HeaderTemplate) -> String {
+    use wire::header_template::{Variable, part::Kind};
+    let parts = template.parts.iter().filter_map(|part| part.kind.as_ref());
+    let parts = parts.map(|part| match part {
+        Kind::Text(text) => text.replace('%', "%%"),
+        Kind::RequestHeader(name) => format!("%REQ({name})%"),
+        Kind::Variable(number) => format!(
+            "%{}%",
+            Variable::try_from(*number).map_or("?", |known| known.as_str_name())
+        ),
+    });
+    format!("{}+={}", template.name, parts.collect::<String>())
 }
 
 fn path(path: Option<&wire::PathRewrite>) -> String {

@@ -82,6 +82,9 @@ impl Index {
             Object::Service(o) => {
                 let facts = service::read(o).map(|read| take(read, &mut problems));
                 self.set_service(&name, facts);
+                let spec = o.spec.as_ref();
+                let alias = spec.filter(|spec| spec.type_.as_deref() == Some("ExternalName"));
+                self.set_alias(&name, alias.and_then(|spec| spec.external_name.as_deref()));
             }
             Object::EndpointSlice(o) => {
                 let facts = slice::read(o).map(|read| take(read, &mut problems));
@@ -182,7 +185,10 @@ impl Index {
             Kind::Namespace => self.set_namespace(&name.name, namespace::Namespace::default()),
             Kind::Node => self.set_node(&name.name, None),
             Kind::Pod => self.set_pod(&name, None),
-            Kind::Service => self.set_service(&name, None),
+            Kind::Service => {
+                self.set_service(&name, None);
+                self.set_alias(&name, None);
+            }
             Kind::EndpointSlice => self.set_slice(&name, None),
             Kind::ServiceEntry => self.set_entry(&name, None),
             Kind::WorkloadEntry => self.set_workload_entry(&name, None),

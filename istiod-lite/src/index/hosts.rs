@@ -152,6 +152,17 @@ impl Index {
         here.services.contains_key(&named.name).then_some(named)
     }
 
+    /// The hosts that a host stands for through ExternalName Services, the nearest first.
+    pub(super) fn alias_targets<'a>(
+        &'a self,
+        host: &str,
+    ) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
+        // This also ends a cycle.
+        const MAX_CHAIN: usize = 8;
+        let aliases = &self.world.aliases;
+        std::iter::successors(aliases.get(host), |host| aliases.get(*host)).take(MAX_CHAIN)
+    }
+
     /// The service that clients of a namespace mean by a host: its object's namespace, and its ports.
     pub(super) fn meant(
         &self,

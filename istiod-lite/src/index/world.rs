@@ -74,6 +74,8 @@ pub(super) struct World {
     pub(super) routes_by_service: HashMap<NamespacedName, BTreeSet<RouteId>>,
     /// Routes by the hosts that they lead to.
     pub(super) routes_by_host: HashMap<Arc<str>, BTreeSet<RouteId>>,
+    /// The target of each ExternalName Service, by its own host name.
+    pub(super) aliases: HashMap<Arc<str>, Arc<str>>,
     /// VirtualServices by the hosts that they are for, with and without wildcards.
     pub(super) routes_of_host: HashMap<Host, BTreeSet<RouteId>>,
     /// VirtualServices as they are written, where they leave rules to others or are there for such.

@@ -317,9 +317,14 @@ fn policy(given: Option<&dr::TrafficPolicy>, at: &str, users: &str, told: &mut T
             told.note(format!("{at}.port"), &words);
         }
     }
+    let message = parts.message(at, told);
+    // Port-level settings have no retry budget to replace it with.
+    for spoken in ports.values_mut() {
+        spoken.message.retry_budget = message.retry_budget;
+    }
     Policy {
         all: Some(Spoken {
-            message: parts.message(at, told),
+            message,
             tls: tls::read(given.tls.as_ref(), at, users, told),
         }),
         ports,

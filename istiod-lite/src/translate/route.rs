@@ -90,7 +90,7 @@ pub struct HttpRule {
     pub message: wire::HttpRule,
     /// Its filters, in order.
     pub filters: Vec<Filter>,
-    /// Where its requests go; those of no weight are left out.
+    /// Where its requests go.
     pub backends: Vec<Backend>,
     /// What of its matches could be read.
     pub reach: Reach,
@@ -112,6 +112,8 @@ pub enum Reach {
 pub enum Filter {
     /// It has none.
     Ready(wire::HttpFilter),
+    /// A redirect whose port is the service port that the request came to.
+    RedirectToRequestPort(wire::Redirect),
     /// Requests are copied to a backend.
     Mirror {
         /// The backend.
@@ -133,7 +135,7 @@ pub enum Filter {
 /// A share of what a rule matches.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Backend {
-    /// Its share; more than 0.
+    /// Its share. A backend with 0 is resolved for the status, and not sent to the waypoint.
     pub weight: u32,
     /// Where it goes.
     pub to: Target,
@@ -330,7 +332,7 @@ impl Route {
         });
         filters.filter_map(|filter| match filter {
             Filter::Extension { field, name } => Some((field.as_str(), name.as_str())),
-            Filter::Ready(_) | Filter::Mirror { .. } => None,
+            Filter::Ready(_) | Filter::RedirectToRequestPort(_) | Filter::Mirror { .. } => None,
         })
     }
 
@@ -369,9 +371,13 @@ impl HttpRule {
 }
 
 impl Filter {
+    fn ready(kind: wire::http_filter::Kind) -> Self {
+        Self::Ready(wire::HttpFilter { kind: Some(kind) })
+    }
+
     fn redirects(&self) -> bool {
         let Self::Ready(filter) = self else {
-            return false;
+            return matches!(self, Self::RedirectToRequestPort(_));
         };
         matches!(filter.kind, Some(wire::http_filter::Kind::Redirect(_)))
     }
@@ -383,10 +389,15 @@ impl Backend {
     }
 }
 
+/// The backends that get traffic.
+fn weighted(backends: &[Backend]) -> impl Iterator<Item = &Backend> {
+    backends.iter().filter(|backend| backend.weight > 0)
+}
+
 fn mirrors(filters: &[Filter]) -> impl Iterator<Item = &Target> {
     filters.iter().filter_map(|filter| match filter {
         Filter::Mirror { to, .. } => Some(to),
-        Filter::Ready(_) | Filter::Extension { .. } => None,
+        Filter::Ready(_) | Filter::RedirectToRequestPort(_) | Filter::Extension { .. } => None,
     })
 }
 

@@ -17,6 +17,26 @@ const RESOLVED_REFS: &str = "ResolvedRefs";
 const CONFLICTED: &str = "Conflicted";
 const UNEXPECTED: &str = "a waypoint has a single listener: port 15008, protocol HBONE";
 
+/// The features that the mesh conformance tests select by, in the ascending order that GEP-2162 requires.
+const SUPPORTED_FEATURES: [&str; 16] = [
+    "GRPCRoute",
+    "HTTPRoute",
+    "HTTPRoute303RedirectStatusCode",
+    "HTTPRoute307RedirectStatusCode",
+    "HTTPRoute308RedirectStatusCode",
+    "HTTPRouteResponseHeaderModification",
+    "Mesh",
+    "MeshClusterIPMatching",
+    "MeshConsumerRoute",
+    "MeshHTTPRouteBackendRequestHeaderModification",
+    "MeshHTTPRouteNamedRouteRule",
+    "MeshHTTPRouteQueryParamMatching",
+    "MeshHTTPRouteRedirectPath",
+    "MeshHTTPRouteRedirectPort",
+    "MeshHTTPRouteRewritePath",
+    "MeshHTTPRouteSchemeRedirect",
+];
+
 /// How a Gateway stands.
 #[derive(Debug)]
 pub(super) enum Standing<'a> {
@@ -225,12 +245,15 @@ pub(super) fn of_class(
     let words = "waypoints of this class are kept by this control plane";
     let wanted = [say(ACCEPTED, Verdict::True, ACCEPTED, words)];
     let conditions = written(&wanted, carried, class.metadata.generation, now);
-    (!says(carried, &conditions)).then(|| Task::Say {
+    let features = SUPPORTED_FEATURES.map(|name| json!({"name": name}));
+    let status = class.status.as_ref();
+    let has_features = status.is_some_and(|status| status.supported_features == features);
+    (!says(carried, &conditions) || !has_features).then(|| Task::Say {
         object: key.clone(),
         body: json!({
             "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
             "metadata": {"name": key.name, "uid": class.metadata.uid},
-            "status": {"conditions": conditions},
+            "status": {"conditions": conditions, "supportedFeatures": features},
         }),
     })
 }

@@ -213,6 +213,7 @@ fn decided(asked: &mut Asked, known: &Known, told: &mut Told) -> Result<String, 
                 path: &path,
                 query: query.as_deref(),
                 headers: &asked.head.headers,
+                downstream: None,
                 claims,
             };
             let now = UnixTime(now.try_into().unwrap_or(u32::MAX));
@@ -232,7 +233,9 @@ fn decided(asked: &mut Asked, known: &Known, told: &mut Told) -> Result<String, 
                     let location = location.to_str().unwrap_or("?");
                     format!("{} to {location}", status.as_u16())
                 }
-                Answer::Here(Here::Preflight { .. }) => "204, as a browser asks".to_owned(),
+                Answer::Here(Here::Preflight { status, .. }) => {
+                    format!("{}, as a browser asks", status.as_str())
+                }
                 Answer::Here(Here::Direct { .. }) => "an answer of the rule's own".to_owned(),
                 Answer::Here(Here::Refuse { reason, .. }) => {
                     return Err(format!("{}: {reason}", reason.status().as_u16()));

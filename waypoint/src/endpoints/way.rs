@@ -38,6 +38,10 @@ pub enum Place {
     At(SocketAddr),
     /// At a port of the host that has this name.
     Named(Arc<str>, u16),
+    /// At the address that the client dialled.
+    Original(SocketAddr),
+    /// At a port of a host that the client named.
+    Requested(Arc<str>, u16),
 }
 
 /// One endpoint of what was meant, and how it is reached.

@@ -5,8 +5,9 @@
 //! response gets. Who asks without leave is answered as ever (it is the browser that keeps the answer from the script);
 //! only a preflight is refused, or goes on where the route says so.
 
-use http::Method;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::{Method, StatusCode};
+use proto::waypoint::Dialect;
 
 use crate::pattern::{BadPattern, Pattern};
 
@@ -21,6 +22,7 @@ pub struct Cors {
     max_age: HeaderValue,
     /// Whether the backend answers preflights of other origins.
     forward: bool,
+    dialect: Dialect,
 }
 
 #[derive(Debug, Clone)]
@@ -52,7 +54,7 @@ pub enum Verdict {
     Plain,
     /// A script that may ask: [`Cors::grant`] its origin, once there is a response.
     Granted(Grant),
-    /// A browser asks for leave, and gets it: 204 with these headers.
+    /// A preflight is answered with these headers.
     Preflight(HeaderMap),
     /// A browser asks for leave for an origin that gets none: 403.
     Refused,
@@ -110,7 +112,34 @@ impl Cors {
                 seconds => seconds,
             }),
             forward: cors.forward_preflights,
+            dialect: Dialect::GatewayApi,
         })
+    }
+
+    /// Istio has no default for `max_age`, and answers preflights as Envoy does.
+    pub(super) fn in_dialect(mut self, dialect: Dialect, max_age: u32) -> Self {
+        if dialect == Dialect::Istio {
+            self.max_age = max_age.into();
+        }
+        Self { dialect, ..self }
+    }
+
+    /// The status that goes with [`Verdict::Preflight`].
+    pub fn preflight_status(&self) -> StatusCode {
+        match self.dialect {
+            Dialect::GatewayApi => StatusCode::NO_CONTENT,
+            Dialect::Istio => StatusCode::OK,
+        }
+    }
+
+    /// The headers that let the origin of a request read a response, if it may.
+    pub fn headers_for(&self, request: &HeaderMap) -> Option<HeaderMap> {
+        let origin = request
+            .get(header::ORIGIN)
+            .filter(|origin| self.allows(origin))?;
+        let mut headers = HeaderMap::new();
+        self.grant(&Grant(origin.clone()), &mut headers);
+        Some(headers)
     }
 
     /// What to do with a request.
@@ -124,6 +153,9 @@ impl Cors {
             None if is_granted => Verdict::Granted(Grant(origin.clone())),
             None => Verdict::Plain,
             Some(_) if !is_granted && self.forward => Verdict::Plain,
+            Some(_) if !is_granted && self.dialect == Dialect::Istio => {
+                Verdict::Preflight(HeaderMap::new())
+            }
             Some(_) if !is_granted => Verdict::Refused,
             Some(asked_method) => {
                 let mut answer = HeaderMap::new();

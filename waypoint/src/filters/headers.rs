@@ -8,7 +8,9 @@ use std::collections::HashSet;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
+use super::template::Template;
 use crate::hygiene;
+use crate::route::Request;
 
 /// What a modifier does. No header is named twice.
 #[derive(Debug, Clone, Default)]
@@ -16,6 +18,7 @@ pub struct HeaderEdit {
     set: Box<[(HeaderName, HeaderValue)]>,
     add: Box<[(HeaderName, HeaderValue)]>,
     remove: Box<[HeaderName]>,
+    templates: Box<[(HeaderName, Template)]>,
 }
 
 /// Why headers can't be changed so.
@@ -36,6 +39,9 @@ pub enum BadEdit {
     /// The waypoint's own word, which backends trust.
     #[error("{0} says who the client is, which no route may")]
     Identity(HeaderName),
+    /// A template with a part that this waypoint does not know.
+    #[error("the value of {0} has an unknown variable")]
+    Variable(HeaderName),
     /// Two things to do with one header.
     #[error("more than one action on {0}")]
     Several(HeaderName),
@@ -75,7 +81,14 @@ impl HeaderEdit {
                 return Err(BadEdit::Several(name.clone()));
             }
         }
+        let templates = edit.templates.iter().map(|wire| {
+            let name = route_header(&wire.name)?;
+            let template =
+                Template::compile(&wire.parts).ok_or_else(|| BadEdit::Variable(name.clone()))?;
+            Ok((name, template))
+        });
         Ok(Self {
+            templates: templates.collect::<Result<_, _>>()?,
             set,
             add,
             remove: remove.into(),
@@ -91,10 +104,22 @@ impl HeaderEdit {
         for (name, value) in &self.set {
             headers.insert(name.clone(), value.clone());
         }
-        for (name, value) in &self.add {
-            // Fails only where a message has more headers than could be read.
-            let _ = headers.try_append(name.clone(), value.clone());
-        }
+        append(headers, &self.add);
+    }
+
+    /// The headers that its templates add for a request.
+    pub(super) fn expand(&self, request: &Request<'_>) -> Box<[(HeaderName, HeaderValue)]> {
+        let templates = self.templates.iter();
+        templates
+            .filter_map(|(name, template)| Some((name.clone(), template.expand(request)?)))
+            .collect()
+    }
+}
+
+pub(super) fn append(headers: &mut HeaderMap, added: &[(HeaderName, HeaderValue)]) {
+    for (name, value) in added {
+        // Fails only where a message has more headers than could be read.
+        let _ = headers.try_append(name.clone(), value.clone());
     }
 }
 

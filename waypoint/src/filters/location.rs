@@ -2,11 +2,13 @@
 //! Where a request goes instead: the `Location` of a redirect, the path and host of a rewrite.
 //!
 //! In: what a route says, what was asked, how much of the path the rule's prefix matched. Out: another URL or path. The
-//! query stays in both. Gateway API's table for prefixes holds for both.
+//! query stays, unless a redirect of a VirtualService has its own. Gateway API replaces a prefix by path elements, Istio
+//! byte by byte.
 
 use http::StatusCode;
 use http::header::HeaderValue;
 use http::uri::PathAndQuery;
+use proto::waypoint::Dialect;
 use proto::waypoint::path_rewrite::Kind;
 
 use crate::hygiene::split_host;
@@ -18,7 +20,7 @@ use crate::route::Request;
 pub enum PathChange {
     /// This one.
     Full(Box<str>),
-    /// This in place of the prefix that the rule matched; without a slash at its end.
+    /// This in place of the prefix that the rule matched. In Gateway API's dialect it has no slash at its end.
     Prefix(Box<str>),
     /// What an expression matches in it, replaced.
     Regex(Substitution),
@@ -30,6 +32,7 @@ pub struct Redirect {
     scheme: Option<Scheme>,
     host: Option<Box<str>>,
     port: Option<u16>,
+    dialect: Dialect,
     pub(super) path: Option<PathChange>,
     /// 301, 302, 303, 307 or 308.
     pub status: StatusCode,
@@ -77,7 +80,7 @@ pub enum BadChange {
 }
 
 impl PathChange {
-    fn compile(change: &proto::waypoint::PathRewrite) -> Result<Self, BadChange> {
+    fn compile(change: &proto::waypoint::PathRewrite, dialect: Dialect) -> Result<Self, BadChange> {
         let path = match change.kind.as_ref().ok_or(BadChange::Unset)? {
             Kind::Full(path) | Kind::Prefix(path) => path,
             Kind::Regex(change) => {
@@ -90,11 +93,15 @@ impl PathChange {
             true => path.clone(),
             false => format!("/{path}"),
         };
-        let is_path = slashed.parse::<PathAndQuery>().is_ok() && !slashed.contains(['?', '#']);
+        let is_path = slashed.parse::<PathAndQuery>().is_ok()
+            && (dialect == Dialect::Istio || !slashed.contains(['?', '#']));
         if !is_path {
             return Err(BadChange::Path(path.clone()));
         }
         Ok(match change.kind {
+            Some(Kind::Prefix(_)) if dialect == Dialect::Istio => {
+                Self::Prefix(path.as_str().into())
+            }
             Some(Kind::Prefix(_)) => Self::Prefix(slashed.trim_end_matches('/').into()),
             _ => Self::Full(slashed.into()),
         })
@@ -125,15 +132,20 @@ impl PathChange {
     }
 }
 
+/// Adds a query behind the one that the path has, if any, and before its fragment.
 fn push_query(path: &mut String, query: Option<&str>) {
     if let Some(query) = query {
-        path.push('?');
-        path.push_str(query);
+        let end = path.find('#').unwrap_or(path.len());
+        path.insert(end, if path[..end].contains('?') { '&' } else { '?' });
+        path.insert_str(end + 1, query);
     }
 }
 
 impl Redirect {
-    pub(super) fn compile(redirect: &proto::waypoint::Redirect) -> Result<Self, BadChange> {
+    pub(super) fn compile(
+        redirect: &proto::waypoint::Redirect,
+        dialect: Dialect,
+    ) -> Result<Self, BadChange> {
         let scheme = match redirect.scheme.as_str() {
             "" => None,
             "http" => Some(Scheme::Http),
@@ -157,18 +169,19 @@ impl Redirect {
             scheme,
             host: host(&redirect.hostname)?.map(Into::into),
             port,
+            dialect,
             path: redirect
                 .path
                 .as_ref()
-                .map(PathChange::compile)
+                .map(|path| PathChange::compile(path, dialect))
                 .transpose()?,
             status,
         })
     }
 
     /// The URL to go to. A port is named where the scheme doesn't say it; without one of its own it is that of the new
-    /// scheme, else the one that the service was asked on, and never the one in `Host`. None where the request names no
-    /// host, or the change leads to no path.
+    /// scheme, else the one that the service was asked on. Istio keeps the one in `Host` instead, unless that is 80 or the
+    /// host changes. None where the request names no host, or the change leads to no path.
     pub fn location(&self, asked: &Request<'_>, prefix: usize) -> Option<HeaderValue> {
         let scheme = self.scheme.unwrap_or(match asked.scheme {
             "https" => Scheme::Https,
@@ -184,6 +197,12 @@ impl Redirect {
         };
         let port = match (self.port, self.scheme) {
             (Some(port), _) => port,
+            (None, _) if self.dialect == Dialect::Istio => {
+                let named = split_host(asked.authority).and_then(|(_, port)| port);
+                named
+                    .filter(|port| self.host.is_none() && *port != 80)
+                    .unwrap_or(well_known)
+            }
             (None, Some(_)) => well_known,
             (None, None) => asked.port,
         };
@@ -193,6 +212,7 @@ impl Redirect {
             url.push_str(&port.to_string());
         }
         match &self.path {
+            Some(PathChange::Full(target)) if target.contains('?') => url.push_str(target),
             Some(change) => url.push_str(&change.apply(asked.path, asked.query, prefix)?),
             None => {
                 url.push_str(asked.path);
@@ -204,12 +224,22 @@ impl Redirect {
 }
 
 impl Rewrite {
-    pub(super) fn compile(rewrite: &proto::waypoint::Rewrite) -> Result<Self, BadChange> {
-        let bad = |_| BadChange::Host(rewrite.hostname.clone());
-        let host = host(&rewrite.hostname)?;
+    pub(super) fn compile(
+        rewrite: &proto::waypoint::Rewrite,
+        dialect: Dialect,
+    ) -> Result<Self, BadChange> {
+        let authority = Some(rewrite.hostname.as_str()).filter(|text| !text.is_empty());
+        let host = authority.map(|text| {
+            let value = split_host(text).and_then(|_| HeaderValue::from_str(text).ok());
+            value.ok_or_else(|| BadChange::Host(text.to_owned()))
+        });
         Ok(Self {
-            host: host.map(HeaderValue::from_str).transpose().map_err(bad)?,
-            path: rewrite.path.as_ref().map(PathChange::compile).transpose()?,
+            host: host.transpose()?,
+            path: rewrite
+                .path
+                .as_ref()
+                .map(|path| PathChange::compile(path, dialect))
+                .transpose()?,
         })
     }
 }

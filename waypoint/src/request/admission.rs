@@ -136,12 +136,23 @@ pub(super) struct ForClient {
     explained: Option<HeaderValue>,
     /// By whoever has allowed the request.
     pub(super) promised: Vec<Allowed>,
+    /// The CORS headers of the request's rule.
+    pub(super) cors: Option<Box<HeaderMap>>,
 }
 
 impl ForClient {
     /// Which rule has decided.
     pub(super) fn explain(&mut self, words: &str) {
         self.explained = HeaderValue::from_str(words).ok();
+    }
+
+    /// Adds the CORS headers to an answer of the waypoint's own, unless it has them.
+    pub(super) fn allow_origin(&mut self, headers: &mut HeaderMap) {
+        if let Some(cors) = self.cors.take()
+            && !headers.contains_key(http::header::ACCESS_CONTROL_ALLOW_ORIGIN)
+        {
+            headers.extend(*cors);
+        }
     }
 
     pub(super) fn tell(self, answer: &mut Response<AnyBody>) {

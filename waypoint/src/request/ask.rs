@@ -327,6 +327,7 @@ impl Life<'_> {
             caller: None,
         };
         Ok(Target {
+            host: None,
             observed: waypoint.endpoints.observed(&destination),
             destination,
             protocol: match asking.is_grpc() {

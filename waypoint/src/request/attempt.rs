@@ -17,7 +17,7 @@ use super::reply::Reply;
 use super::target::Target;
 use super::upgrade::Wish;
 use crate::body::Upward;
-use crate::endpoints::{Asked as Wanted, Choice, Chosen, Using};
+use crate::endpoints::{Asked as Wanted, Choice, Chosen, Requested, Using};
 use crate::exchange::Exchange;
 use crate::failure::{Failure, Flag};
 use crate::http::Conversation;
@@ -321,6 +321,10 @@ impl Attempts<'_> {
                 pin: self.pin,
                 tried,
                 speaks_for: self.speaks_for,
+                // A client does not choose whom the waypoint asks for itself.
+                requested: self.speaks_for.map_or_else(Requested::default, |_| {
+                    self.conversation.requested(self.target.host.as_deref())
+                }),
             };
             let endpoints = &waypoint.endpoints;
             endpoints.choose(&known, &waypoint.own, wanted, &mut rand::rng())

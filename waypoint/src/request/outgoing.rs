@@ -110,6 +110,10 @@ impl Life<'_> {
         headers
             .entry(FORWARDED_PROTO)
             .or_insert(HeaderValue::from_static("http"));
+        self.ensure_request_id(headers);
+    }
+
+    pub(super) fn ensure_request_id(&mut self, headers: &mut HeaderMap) {
         if !headers.contains_key(REQUEST_ID) {
             let id = random_id();
             if let Ok(text) = std::str::from_utf8(&id) {

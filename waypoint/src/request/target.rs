@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
+use proto::waypoint::connection_limits::HttpVersion;
 
 use super::read::Read;
 use super::reply::Reply;
@@ -14,6 +15,7 @@ use crate::destination::Destination;
 use crate::endpoints::Observed;
 use crate::failure::Flag;
 use crate::foreign::Caller;
+use crate::hygiene::split_host;
 use crate::resilience::affinity::Facts;
 use crate::resilience::hash::Key;
 use crate::resilience::traffic::{Balancing, TrafficPolicy};
@@ -29,13 +31,33 @@ pub(super) struct Target {
     pub(super) policy: Arc<TrafficPolicy>,
     /// What was seen of them.
     pub(super) observed: Arc<Observed>,
+    /// The host that the request names, where the service has a wildcard.
+    pub(super) host: Option<Box<str>>,
 }
 
 impl Target {
+    /// Notes the host of the request as it is sent.
+    pub(super) fn for_request(mut self, headers: &http::HeaderMap) -> Self {
+        let service = self.destination.service();
+        if service.is_some_and(|service| service.hostname.starts_with('*')) {
+            let authority = headers
+                .get(http::header::HOST)
+                .and_then(|host| host.to_str().ok());
+            self.host = authority.and_then(split_host).map(|(host, _)| host.into());
+        }
+        self
+    }
+
     /// As declared, or else as the client does; what becomes something else begins as HTTP/1.1, but for WebSockets where
     /// HTTP/2 is declared.
     pub(super) fn version(&self, client: http::Version, wish: Option<&Wish>) -> Version {
-        match self.protocol {
+        let protocol = match self.policy.connections.http_version {
+            HttpVersion::AsClient => Protocol::Detect,
+            // Few servers take WebSockets over HTTP/2 unless their port declares it.
+            HttpVersion::AlwaysHttp2 if wish.is_none() => Protocol::Http2,
+            HttpVersion::AlwaysHttp2 | HttpVersion::AsDeclared => self.protocol,
+        };
+        match protocol {
             Protocol::Http2 | Protocol::Grpc if wish.is_some_and(Wish::is_websocket) => {
                 Version::Http2
             }
@@ -106,6 +128,12 @@ impl Life<'_> {
             query: asked.query.as_deref(),
             headers: &head.headers,
             claims: token.map(|token| &token.claims),
+            downstream: Some(route::Downstream {
+                remote: self.conversation.arrival.peer,
+                local: self.conversation.tracked.facts().destination,
+                identity: &self.conversation.arrival.identity,
+                version: head.version,
+            }),
         };
         Some(table.answer(&request, now(), &mut rand::rng()))
     }
@@ -115,6 +143,7 @@ impl Life<'_> {
         let destination = self.conversation.destination.clone();
         let endpoints = &self.conversation.waypoint.endpoints;
         Target {
+            host: None,
             policy: Arc::clone(port.map_or(destination.policy(), |port| &port.policy)),
             observed: endpoints.observed(&destination),
             destination,
@@ -163,6 +192,7 @@ impl Life<'_> {
             caller,
         };
         Ok(Target {
+            host: None,
             policy: Arc::clone(&to.policy),
             observed: self.conversation.waypoint.endpoints.observed(&destination),
             destination,

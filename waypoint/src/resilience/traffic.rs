@@ -69,6 +69,8 @@ pub struct Connections {
     pub idle: Option<Duration>,
     /// How many requests one carries; none: as many as come.
     pub requests: Option<u32>,
+    /// The version of HTTP towards endpoints.
+    pub http_version: wire::connection_limits::HttpVersion,
 }
 
 impl TrafficPolicy {
@@ -189,6 +191,7 @@ fn connections(limits: &wire::ConnectionLimits) -> Result<Connections, String> {
         connect_timeout: time("limits.connect_timeout", limits.connect_timeout)?,
         idle: time("limits.idle_timeout", limits.idle_timeout)?,
         requests: Some(limits.requests_per_connection).filter(|requests| *requests > 0),
+        http_version: limits.http_version(),
     })
 }
 
@@ -252,6 +255,7 @@ mod tests {
                 interval: seconds(15),
             }),
             limits: Some(wire::ConnectionLimits {
+                http_version: 1,
                 connections: 1,
                 pending: 2,
                 requests: 3,
@@ -288,6 +292,7 @@ mod tests {
             }
         );
         let expected = Connections {
+            http_version: wire::connection_limits::HttpVersion::AsClient,
             connect_timeout: Some(Duration::from_secs(6)),
             idle: Some(LONGEST),
             requests: Some(5),

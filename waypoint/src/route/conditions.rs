@@ -11,7 +11,7 @@ use http::Method;
 use http::header::{self, HeaderName, HeaderValue};
 use proto::waypoint::value_match::Value as Wire;
 
-use super::Request;
+use super::{PseudoHeader, Request};
 use crate::pattern::Pattern;
 use crate::token;
 
@@ -35,6 +35,7 @@ pub(super) type Specificity = Reverse<(bool, usize, usize)>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Named {
     Header(HeaderName),
+    Pseudo(PseudoHeader),
     /// The way to it, from the outside in.
     Claim(Box<[Box<str>]>),
 }
@@ -149,6 +150,9 @@ impl Conditions {
 impl Named {
     /// A header's name, or `@request.auth.claims` with a step in each pair of brackets, or behind each dot.
     fn read(text: &str) -> Option<Self> {
+        if let Some(pseudo) = PseudoHeader::named(text) {
+            return Some(Self::Pseudo(pseudo));
+        }
         let Some(way) = text.strip_prefix(CLAIMS) else {
             return HeaderName::from_bytes(text.as_bytes())
                 .ok()
@@ -192,6 +196,7 @@ impl Value {
     fn is_of(&self, name: &Named, request: &Request<'_>) -> bool {
         match name {
             Named::Header(name) => self.is_header(name, request),
+            Named::Pseudo(pseudo) => self.is(pseudo.of(request).as_bytes()),
             Named::Claim(way) => {
                 let found = request.claims.and_then(|claims| token::claim(claims, way));
                 match found {

@@ -7,7 +7,7 @@
 //! their own, as those of VirtualServices, are asked one after the other.
 
 use proto::waypoint::path_match::Kind;
-use proto::waypoint::{GrpcMethodMatch, HttpMatch, HttpRoute, PathMatch};
+use proto::waypoint::{Dialect, GrpcMethodMatch, HttpMatch, HttpRoute, PathMatch};
 
 use super::conditions::Conditions;
 use super::paths::{self, Part, Paths, Place, Test};
@@ -35,6 +35,8 @@ struct Match {
     conditions: Conditions,
     /// Which of the table's rules, older ones first.
     rule: usize,
+    /// In Istio's dialect: how many bytes of the path a prefix change replaces.
+    replaced: Option<usize>,
 }
 
 /// The rule that a request is for.
@@ -80,10 +82,10 @@ impl HttpTable {
         for (place, wire) in route.rules.iter().enumerate() {
             let mut problems: Vec<_> = limit.as_ref().err().cloned().into_iter().collect();
             if wire.matches.is_empty() {
-                self.add(&HttpMatch::default(), &mut problems);
+                self.add(&HttpMatch::default(), wire.dialect(), &mut problems);
             }
             for a_match in &wire.matches {
-                self.add(a_match, &mut problems);
+                self.add(a_match, wire.dialect(), &mut problems);
             }
             let name = RuleName::new(route, place, wire);
             let limit = limit.as_ref().ok().cloned().flatten();
@@ -92,7 +94,7 @@ impl HttpTable {
     }
 
     /// Adds a match of the rule that comes next.
-    fn add(&mut self, wire: &HttpMatch, problems: &mut Vec<String>) {
+    fn add(&mut self, wire: &HttpMatch, dialect: Dialect, problems: &mut Vec<String>) {
         let place = match (&wire.grpc, &wire.path) {
             (Some(grpc), _) => grpc_place(grpc, problems),
             (None, Some(path)) => http_place(path, problems),
@@ -102,7 +104,12 @@ impl HttpTable {
         problems.extend(compiled.problem);
         if let Some(conditions) = compiled.conditions {
             let rule = self.rules.len();
-            let a_match = Match { conditions, rule };
+            let replaced = (dialect == Dialect::Istio).then(|| matched_length(wire));
+            let a_match = Match {
+                conditions,
+                rule,
+                replaced,
+            };
             match &mut self.matches {
                 Matches::ByPrecedence(matches) => matches.insert(place, a_match),
                 Matches::InOrder(matches) => matches.push((place, a_match)),
@@ -121,6 +128,7 @@ impl HttpTable {
             })?,
         };
         let rule = self.rules.get(found.rule)?;
+        let prefix = found.replaced.unwrap_or(prefix);
         Some(Hit { rule, prefix })
     }
 
@@ -147,6 +155,16 @@ impl HttpTable {
 
     pub(super) fn problems(&self) -> impl Iterator<Item = (&RuleName, &str)> {
         self.rules().flat_map(Rule::problems)
+    }
+}
+
+/// The length of a literal prefix. A match without a path is the prefix "/"; any other covers the whole path.
+fn matched_length(wire: &HttpMatch) -> usize {
+    match wire.path.as_ref().and_then(|path| path.kind.as_ref()) {
+        None => 1,
+        Some(Kind::Start(start)) => start.len(),
+        Some(_) if wire.prefix_length > 0 => wire.prefix_length as usize,
+        Some(_) => usize::MAX,
     }
 }
 

@@ -13,13 +13,13 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue};
 use proto::waypoint::http_backend::Target;
 use proto::waypoint::path_match::Kind;
-use proto::waypoint::{HttpBackend, HttpRoute, HttpRule};
+use proto::waypoint::{Dialect, HttpBackend, HttpRoute, HttpRule};
 use rand::Rng;
 
 use super::fault::{DirectResponse, Fault};
 use super::{Answer, Destination, Here, Hit, Reason, Request};
 use crate::filters::cors::{Cors, Grant, Verdict};
-use crate::filters::{Filters, Redirect};
+use crate::filters::{Bound, Filters, Redirect};
 use crate::rate_limit::RateLimit;
 use crate::resilience::retry::RetryPolicy;
 use crate::resilience::timeouts::Timeouts;
@@ -91,8 +91,8 @@ pub struct Forward<'t> {
 /// What is done to the headers of a response.
 #[derive(Debug, Clone)]
 pub struct ResponseEdits<'t> {
-    backend: Option<&'t Filters>,
-    rule: &'t Filters,
+    backend: Option<Bound<'t>>,
+    rule: Bound<'t>,
     grant: Option<(&'t Cors, Grant)>,
 }
 
@@ -124,19 +124,25 @@ pub(super) fn compile(
 
 impl Actions {
     fn compile(name: &RuleName, wire: &HttpRule) -> Result<Self, String> {
-        let filters = Filters::compile(&wire.filters).map_err(|error| error.to_string())?;
+        let dialect = Dialect::try_from(wire.dialect)
+            .map_err(|_| format!("dialect {} is not known", wire.dialect))?;
+        let filters =
+            Filters::compile(&wire.filters, dialect).map_err(|error| error.to_string())?;
         // "/" stands for any path, and the other way round.
         let is_prefix = |path: &proto::waypoint::PathMatch| {
             matches!(path.kind, Some(Kind::Prefix(_) | Kind::Start(_)))
         };
         let mut matches = wire.matches.iter();
-        let by_prefix = matches
-            .all(|a_match| a_match.grpc.is_none() && a_match.path.as_ref().is_none_or(is_prefix));
+        let by_prefix = dialect == Dialect::Istio
+            || matches.all(|a_match| {
+                a_match.grpc.is_none() && a_match.path.as_ref().is_none_or(is_prefix)
+            });
         if filters.replaces_prefix() && !by_prefix {
             return Err(NO_PREFIX.into());
         }
         let backends = wire.backends.iter();
-        let backends = backends.map(|wire| (wire.weight, Backend::compile(wire, by_prefix)));
+        let backends =
+            backends.map(|wire| (wire.weight, Backend::compile(wire, dialect, by_prefix)));
         let direct = wire.direct_response.as_ref();
         Ok(Self {
             fault: Fault::compile(wire.fault.as_ref())?,
@@ -156,7 +162,7 @@ impl Actions {
 const NO_PREFIX: &str = "a prefix is to be replaced, and not every match is a prefix";
 
 impl Backend {
-    fn compile(wire: &HttpBackend, by_prefix: bool) -> Self {
+    fn compile(wire: &HttpBackend, dialect: Dialect, by_prefix: bool) -> Self {
         let text = |error: String| error.into();
         let destination = match &wire.target {
             Some(Target::Destination(destination)) => {
@@ -165,7 +171,7 @@ impl Backend {
             Some(Target::Invalid(why)) if !why.is_empty() => Err(text(why.clone())),
             Some(Target::Invalid(_)) | None => Err(text("it names no target".into())),
         };
-        let filters = match Filters::compile(&wire.filters) {
+        let filters = match Filters::compile(&wire.filters, dialect) {
             Ok(filters) if filters.replaces_prefix() && !by_prefix => Err(text(NO_PREFIX.into())),
             Ok(filters) => Ok(filters),
             Err(error) => Err(text(error.to_string())),
@@ -193,7 +199,7 @@ impl<'t> Hit<'t> {
         }
         let mut edits = ResponseEdits {
             backend: None,
-            rule: &actions.filters,
+            rule: actions.filters.bind(request),
             grant: None,
         };
         if let Some(answer) = self.judge(&actions.filters, request, &mut edits) {
@@ -225,7 +231,7 @@ impl<'t> Hit<'t> {
             Ok(backend) => backend,
             Err(why) => return refuse(Reason::InvalidBackend(why)),
         };
-        edits.backend = Some(filters);
+        edits.backend = Some(filters.bind(request));
         if actions.filters.cors.is_none()
             && let Some(answer) = self.judge(filters, request, &mut edits)
         {
@@ -275,7 +281,11 @@ impl<'t> Hit<'t> {
                 edits.grant = Some((cors, grant));
                 None
             }
-            Verdict::Preflight(headers) => Some(Answer::Here(Here::Preflight { rule, headers })),
+            Verdict::Preflight(headers) => Some(Answer::Here(Here::Preflight {
+                status: cors.preflight_status(),
+                rule,
+                headers,
+            })),
             Verdict::Refused => Some(Answer::Here(Here::Refuse {
                 rule: Some(rule),
                 reason: Reason::Origin,
@@ -309,12 +319,16 @@ impl<'t> Forward<'t> {
     /// Changes the request's headers, but for its host. A mirrored request is a copy of what this makes of it.
     pub fn edit_request(&self, headers: &mut HeaderMap) {
         self.edits.rule.edit_request(headers);
-        self.filters.edit_request(headers);
+        if let Some(backend) = &self.edits.backend {
+            backend.edit_request(headers);
+        }
     }
 
     /// The host that the backend is to see; none: that of the request.
     pub fn host(&self) -> Option<&'t HeaderValue> {
-        self.filters.host().or_else(|| self.edits.rule.host())
+        self.filters
+            .host()
+            .or_else(|| self.edits.rule.filters.host())
     }
 
     /// Who gets a copy of this request, drawn now.
@@ -322,14 +336,35 @@ impl<'t> Forward<'t> {
         &'a self,
         rng: &'a mut R,
     ) -> impl Iterator<Item = &'t Destination> + use<'a, 't, R> {
-        let mirrors = self.edits.rule.mirrors.iter().chain(&self.filters.mirrors);
+        let mirrors = self
+            .edits
+            .rule
+            .filters
+            .mirrors
+            .iter()
+            .chain(&self.filters.mirrors);
         mirrors.filter_map(|mirror| mirror.fraction.draw(rng).then_some(&mirror.destination))
     }
 
     /// The destination, and every mirror whether it is drawn or not.
     pub fn backends(&self) -> impl Iterator<Item = &'t Destination> {
-        let mirrors = self.edits.rule.mirrors.iter().chain(&self.filters.mirrors);
+        let mirrors = self
+            .edits
+            .rule
+            .filters
+            .mirrors
+            .iter()
+            .chain(&self.filters.mirrors);
         std::iter::once(self.destination).chain(mirrors.map(|mirror| &mirror.destination))
+    }
+
+    pub(super) fn cors(&self) -> Option<&'t Cors> {
+        self.edits
+            .rule
+            .filters
+            .cors
+            .as_ref()
+            .or(self.filters.cors.as_ref())
     }
 
     /// What is done to the response.
@@ -341,7 +376,7 @@ impl<'t> Forward<'t> {
 impl ResponseEdits<'_> {
     /// Changes the headers: the backend's filters first, then the rule's, then those that browsers ask for.
     pub fn apply(&self, headers: &mut HeaderMap) {
-        if let Some(backend) = self.backend {
+        if let Some(backend) = &self.backend {
             backend.edit_response(headers);
         }
         self.rule.edit_response(headers);
@@ -355,6 +390,10 @@ impl Rule {
     /// How long a request waits before anything else becomes of it, drawn now.
     pub fn delay(&self, rng: &mut impl Rng) -> Option<Duration> {
         self.actions.as_ref().ok()?.fault.delay(rng)
+    }
+
+    pub(super) fn cors(&self) -> Option<&Cors> {
+        self.actions.as_ref().ok()?.filters.cors.as_ref()
     }
 
     /// Whether it refuses every request because it cannot be honoured.

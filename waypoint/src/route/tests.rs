@@ -181,6 +181,7 @@ impl Asked {
             query: self.uri.query(),
             headers: &self.headers,
             claims: self.claims.as_ref(),
+            downstream: None,
         }
     }
 }
@@ -191,7 +192,7 @@ pub(super) fn outcome(table: &HttpTable, text: &str) -> String {
     match table.answer(&asked.request(), NOW, &mut rng()) {
         Answer::Forward(forward) => forward.destination.hostname.to_string(),
         Answer::Here(Here::Redirect { status, .. }) => status.as_str().to_owned(),
-        Answer::Here(Here::Preflight { .. }) => "204".to_owned(),
+        Answer::Here(Here::Preflight { status, .. }) => status.as_str().to_owned(),
         Answer::Here(Here::Direct { response, .. }) => response.status.as_str().to_owned(),
         Answer::Here(Here::Refuse { reason, .. }) => reason.status().as_str().to_owned(),
     }

@@ -33,6 +33,8 @@ fn at(workload: &str, port: u16) -> Endpoint {
 fn session(carrier: Wire, name: &str, absolute: i64, idle: i64) -> Session {
     let time = |seconds| (seconds > 0).then_some(prost_types::Duration { seconds, nanos: 0 });
     let wire = SessionPersistence {
+        session_cookie: false,
+        cookie_path: String::new(),
         name: name.into(),
         carrier: carrier.into(),
         absolute_timeout: time(absolute),
@@ -152,7 +154,7 @@ fn unnamed_sessions_have_names_of_their_own() {
             .unwrap()
             .carrier
         {
-            Carrier::Cookie(name) => name,
+            Carrier::Cookie { name, .. } => name,
             Carrier::Header(name) => panic!("{name}"),
         }
     });

@@ -167,20 +167,18 @@ fn read_file(path: &str) -> Result<Vec<u8>, String> {
 
 fn build(tls: &Tls, contents: &Contents) -> Result<ClientConfig, String> {
     let provider = Arc::new(cryptography::default_provider());
-    let roots = match (&tls.authorities, &contents.authorities) {
-        (Authorities::File(path), Some(pem)) => authorities(&format!("file {path}"), pem)?.into(),
-        (Authorities::Given(pem), _) => {
-            authorities("the given authorities", pem.as_bytes())?.into()
-        }
-        _ => Arc::clone(&SYSTEM),
+    let (roots, given) = match (&tls.authorities, &contents.authorities) {
+        (Authorities::File(path), Some(pem)) => authorities(&format!("file {path}"), pem)?,
+        (Authorities::Given(pem), _) => authorities("the given authorities", pem.as_bytes())?,
+        _ => (Arc::clone(&SYSTEM), Vec::new()),
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let builder = match tls.names.is_empty() {
+    let builder = match tls.names.is_empty() && given.is_empty() {
         true => builder.with_root_certificates(roots),
         false => {
-            let verifier = NamedVerifier::new(roots, Arc::clone(&tls.names), provider)?;
+            let verifier = NamedVerifier::new(roots, given, Arc::clone(&tls.names), provider)?;
             builder
                 .dangerous()
                 .with_custom_certificate_verifier(Arc::new(verifier))
@@ -195,13 +193,18 @@ fn build(tls: &Tls, contents: &Contents) -> Result<ClientConfig, String> {
     })
 }
 
-fn authorities(place: &str, pem: &[u8]) -> Result<RootCertStore, String> {
+/// The trust anchors, and the certificates that they are made of.
+fn authorities(
+    place: &str,
+    pem: &[u8],
+) -> Result<(Arc<RootCertStore>, Vec<CertificateDer<'static>>), String> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(place, pem)? {
-        let added = roots.add(certificate);
+    let certificates = certificates(place, pem)?;
+    for certificate in &certificates {
+        let added = roots.add(certificate.clone());
         added.map_err(|error| format!("{place}: {error}"))?;
     }
-    Ok(roots)
+    Ok((roots.into(), certificates))
 }
 
 /// At least one.

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Whether a server is one of those that a rule names, which need not be the one that it was asked by.
+//! A server may present one of the configured CA certificates as its own, as OpenSSL allows for self-signed ones.
 
 use std::sync::Arc;
 
@@ -16,18 +17,21 @@ use super::Name;
 #[derive(Debug)]
 pub(super) struct NamedVerifier {
     roots: Arc<RootCertStore>,
+    /// The configured CA certificates.
+    given: Vec<CertificateDer<'static>>,
     names: Arc<[Name]>,
     provider: Arc<CryptoProvider>,
     signatures: Arc<WebPkiServerVerifier>,
 }
 
 impl NamedVerifier {
-    /// Of certificates for any of these names.
+    /// Of certificates for any of these names; without any, for the name that the server is asked by.
     ///
     /// # Errors
     /// The roots can't be used.
     pub(super) fn new(
         roots: Arc<RootCertStore>,
+        given: Vec<CertificateDer<'static>>,
         names: Arc<[Name]>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, String> {
@@ -36,6 +40,7 @@ impl NamedVerifier {
         Ok(Self {
             signatures: signatures.build().map_err(|error| error.to_string())?,
             roots,
+            given,
             names,
             provider,
         })
@@ -47,18 +52,28 @@ impl ServerCertVerifier for NamedVerifier {
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _asked: &ServerName<'_>,
+        asked: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
-        verify_server_cert_signed_by_trust_anchor(
+        let verified = verify_server_cert_signed_by_trust_anchor(
             &parsed,
             &self.roots,
             intermediates,
             now,
             self.provider.signature_verification_algorithms.all,
-        )?;
+        );
+        match verified {
+            // webpki checks the validity period before it refuses a CA certificate. rustls has no variant for this error.
+            Err(Error::InvalidCertificate(CertificateError::Other(why)))
+                if why.to_string() == "CaUsedAsEndEntity"
+                    && self.given.iter().any(|given| given == end_entity) => {}
+            other => other?,
+        }
+        if self.names.is_empty() {
+            return verify_server_name(&parsed, asked).map(|()| ServerCertVerified::assertion());
+        }
         let id = identity::tls::peer_identity(std::slice::from_ref(end_entity));
         let is_its = |name: &Name| match name {
             Name::Dns(name) => verify_server_name(&parsed, name).is_ok(),

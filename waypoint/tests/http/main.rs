@@ -11,6 +11,7 @@ mod authorizers;
 mod clients;
 mod collectors;
 mod drain;
+mod egress;
 mod envoy;
 mod foreign;
 mod framing;

@@ -207,6 +207,51 @@ async fn a_server_outside_is_asked_by_name_and_believed_by_its_certificate() {
 }
 
 #[tokio::test]
+async fn a_self_signed_ca_certificate_is_accepted_if_it_is_configured_valid_and_names_the_server() {
+    let mut world = World::new().await;
+    let other = Outside::new();
+    for (name, last_year, is_configured, status) in [
+        (SERVER, 4000, true, 200),
+        (SERVER, 4000, false, 503),
+        (SERVER, 2000, true, 503),
+        ("other.example.com", 4000, true, 503),
+    ] {
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+        let certificate = params.self_signed(&key).unwrap();
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(
+                vec![certificate.der().clone()],
+                PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
+            )
+            .unwrap();
+        let server = web(TlsAcceptor::from(Arc::new(config))).await;
+        let to = world.service("far", &[server]);
+        let tls = Tls {
+            server_name: SERVER.into(),
+            given_authorities: if is_configured {
+                certificate.pem()
+            } else {
+                other.root.clone()
+            },
+            ..Tls::default()
+        };
+        world.serve_by("far", Protocol::Http1, vec![], policy(tls));
+        assert_eq!(
+            world.get(to, "/").await.status,
+            status,
+            "{name} {last_year} {is_configured}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn who_does_not_prove_who_it_is_gets_no_request() {
     let outside = Outside::new();
     let mut world = World::new().await;

@@ -319,3 +319,28 @@ async fn routes_that_change_count_for_the_next_request_of_an_open_connection() {
     let second = sender.send_request(get("/")).await.unwrap();
     assert_eq!(crate::harness::answer(second).await.seen()["app"], "other");
 }
+
+#[tokio::test]
+async fn the_waypoints_own_errors_name_an_allowed_origin() {
+    let mut world = World::new().await;
+    let front = world.service("front", &[]);
+    let mut only = rule(vec![to("front", 1)]);
+    only.filters = vec![filter(Kind::Cors(proto::waypoint::Cors {
+        allow_origins: vec!["https://a.example".into()],
+        ..Default::default()
+    }))];
+    world.serve("front", Protocol::Http1, vec![only]);
+    for (origin, is_named) in [("https://a.example", true), ("https://b.example", false)] {
+        let mut request = get("/");
+        request
+            .headers_mut()
+            .insert("origin", origin.parse().unwrap());
+        let answer = world.ask(front, request).await;
+        assert_eq!(answer.status, 503);
+        let named = answer.headers.get("access-control-allow-origin");
+        assert_eq!(
+            named.map(|named| named.to_str().unwrap()),
+            is_named.then_some(origin)
+        );
+    }
+}

@@ -102,7 +102,16 @@ pub struct GatewayClass {
     #[serde(default)]
     pub spec: GatewayClassSpec,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub status: Option<super::PolicyStatus>,
+    pub status: Option<GatewayClassStatus>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct GatewayClassStatus {
+    pub conditions: Vec<Condition>,
+    /// Objects with a `name`. Early experimental versions had plain strings.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub supported_features: Vec<serde_json::Value>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -32,8 +32,9 @@ pub use backend_tls::{
     LocalReference, PolicyTarget, SubjectAltName, SubjectAltNameType,
 };
 pub use gateway::{
-    AllowedRoutes, Gateway, GatewayAddress, GatewayClass, GatewayClassSpec, GatewayInfrastructure,
-    GatewaySpec, GatewayStatus, Listener, ListenerTls, ParametersReference, RouteNamespaces,
+    AllowedRoutes, Gateway, GatewayAddress, GatewayClass, GatewayClassSpec, GatewayClassStatus,
+    GatewayInfrastructure, GatewaySpec, GatewayStatus, Listener, ListenerTls, ParametersReference,
+    RouteNamespaces,
 };
 pub use k8s_openapi::api::apps::v1::Deployment;
 pub use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;

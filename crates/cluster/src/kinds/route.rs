@@ -374,6 +374,26 @@ pub struct RouteSessionPersistence {
     #[serde(rename = "type")]
     pub session_type: Option<SessionType>,
     pub cookie_config: Option<CookieConfig>,
+    /// Replaces `sessionName` and `cookieConfig` after Gateway API v1.6.0.
+    pub cookie: Option<SessionCookie>,
+    /// Replaces `sessionName` after Gateway API v1.6.0.
+    pub header: Option<SessionHeader>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SessionCookie {
+    pub name: Option<String>,
+    /// `/` when absent.
+    pub path: Option<String>,
+    /// Session when absent.
+    pub lifetime_type: Option<CookieLifetime>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SessionHeader {
+    pub name: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

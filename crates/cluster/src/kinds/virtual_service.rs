@@ -76,6 +76,8 @@ pub struct HttpRoute {
     pub fault: Option<Fault>,
     pub mirror: Option<Destination>,
     pub mirror_percentage: Option<Percent>,
+    /// Deprecated form of `mirrorPercentage`.
+    pub mirror_percent: Option<i64>,
     pub mirrors: Vec<Mirror>,
     pub cors_policy: Option<CorsPolicy>,
     pub headers: Option<Headers>,
@@ -149,6 +151,8 @@ pub struct PortSelector {
 #[serde(rename_all = "camelCase", default)]
 pub struct Redirect {
     pub uri: Option<String>,
+    /// Replaces the matched prefix.
+    pub prefix_rewrite: Option<String>,
     pub authority: Option<String>,
     pub port: Option<i64>,
     pub derive_port: Option<DerivePort>,
@@ -230,6 +234,8 @@ pub struct Fault {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Delay {
+    /// Deprecated form of `percentage`.
+    pub percent: Option<i64>,
     pub percentage: Option<Percent>,
     pub fixed_delay: Option<String>,
     #[serde(flatten)]
@@ -264,6 +270,8 @@ pub struct Mirror {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CorsPolicy {
+    /// Deprecated form of `allowOrigins`, with exact origins.
+    pub allow_origin: Vec<String>,
     pub allow_origins: Vec<StringMatch>,
     pub allow_methods: Vec<String>,
     pub allow_headers: Vec<String>,

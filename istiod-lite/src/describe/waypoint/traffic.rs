@@ -52,6 +52,12 @@ pub(super) fn policy(policy: &wire::TrafficPolicy) -> String {
         ] {
             parts.extend(time.map(|time| format!("{what} {}", seconds(time))));
         }
+        if limits.http_version != 0 {
+            parts.push(format!(
+                "HTTP version {}",
+                limits.http_version().as_str_name()
+            ));
+        }
     }
     if let Some(budget) = &policy.retry_budget {
         parts.push(format!(
@@ -92,7 +98,12 @@ fn locality(locality: &wire::LocalityPreference) -> String {
 }
 
 fn tls(tls: &wire::Tls) -> String {
-    let mut text = format!("TLS with {}", tls.server_name);
+    let under = if tls.server_name_from_request {
+        "the requested host under "
+    } else {
+        ""
+    };
+    let mut text = format!("TLS with {under}{}", tls.server_name);
     if !tls.subject_alt_names.is_empty() {
         text += &format!(" as {:?}", tls.subject_alt_names);
     }

@@ -8,8 +8,11 @@ use proto::workload as wire;
 use super::{Derived, Index, Inhabitants, networks, service_resource};
 use crate::{
     facts::{
-        Labels, NamespacedName, Problem, endpoint::Endpoint, mesh_config::Visibility,
-        service_entry::ServiceEntry, waypoint::Choice,
+        Labels, NamespacedName, Problem,
+        endpoint::Endpoint,
+        mesh_config::Visibility,
+        service_entry::{Resolution, ServiceEntry, is_wildcard},
+        waypoint::Choice,
     },
     status,
     translate::{
@@ -63,7 +66,11 @@ impl Index {
         }
         let named: Vec<_> = hosts.iter().map(|host| Endpoint::named(host)).collect();
         let written: Vec<(&Endpoint, &[&Arc<str>])> = if entry.hosts_are_endpoints() {
-            named.iter().zip(hosts.chunks(1)).collect()
+            // A waypoint connects to any name under a wildcard endpoint, which only DYNAMIC_DNS asks for.
+            let is_dynamic = entry.resolution == Resolution::DynamicDns;
+            let each = named.iter().zip(hosts.chunks(1));
+            each.filter(|(_, host)| is_dynamic || !is_wildcard(host[0]))
+                .collect()
         } else if hosts.is_empty() {
             Vec::new()
         } else {

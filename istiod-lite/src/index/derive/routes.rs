@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What routes come to: the message of each service that a waypoint serves, and what their authors are told.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use cluster::Kind;
 use prost::Message as _;
@@ -141,6 +143,27 @@ impl Index {
         Some(derived)
     }
 
+    /// The namespace, host and ports of the service that a route means by a host. As in Istio, an ExternalName Service
+    /// stands for the Service or ServiceEntry that it names.
+    fn backend_of_host(
+        &self,
+        host: &str,
+        route: &RouteId,
+    ) -> Result<(&Arc<str>, String, &Vec<ServicePort>), Unresolved> {
+        let mut hosts = std::iter::once(host).chain(self.alias_targets(host).map(|host| &**host));
+        let found = hosts.find_map(|host| {
+            let (namespace, ports) = self.meant(host, &route.name.namespace)?;
+            Some((namespace, host.to_owned(), ports))
+        });
+        found.ok_or_else(|| {
+            let words = match self.alias_targets(host).last() {
+                None => format!("no Service or ServiceEntry has the host {host}"),
+                Some(target) => format!("{host} is an ExternalName Service for {target}, and no Service or ServiceEntry has that host"),
+            };
+            Unresolved::new(Unresolved::NOT_FOUND, words)
+        })
+    }
+
     /// The ports of a service, and its waypoint; nothing where it isn't there or nobody sees it.
     pub(super) fn parent_service(
         &self,
@@ -192,24 +215,22 @@ impl Resolver for Index {
             Reference::Invalid(why) => return Err(why.clone()),
             Reference::Service { name, port } => {
                 let here = self.world.inhabitants(&name.namespace);
-                let service = here.and_then(|here| here.services.get(&name.name));
-                let service =
-                    service.ok_or_else(|| missing(format!("there is no Service {name}")))?;
                 let hostname = self.mesh.hostname(&name.namespace, &name.name);
-                (&name.namespace, hostname, &service.ports, *port)
+                match here.and_then(|here| here.services.get(&name.name)) {
+                    Some(service) => (&name.namespace, hostname, &service.ports, *port),
+                    None if self.world.aliases.contains_key(&*hostname) => {
+                        let (namespace, host, ports) = self.backend_of_host(&hostname, route)?;
+                        (namespace, host, ports, *port)
+                    }
+                    None => return Err(missing(format!("there is no Service {name}"))),
+                }
             }
             Reference::Host { host, port } => {
-                let meant = self.meant(host, &route.name.namespace);
-                let (namespace, ports) = meant.ok_or_else(|| {
-                    missing(format!("no Service or ServiceEntry has the host {host}"))
-                })?;
-                (namespace, host.to_string(), ports, *port)
+                let (namespace, host, ports) = self.backend_of_host(host, route)?;
+                (namespace, host, ports, *port)
             }
             Reference::Named { host, port, subset } => {
-                let meant = self.meant(host, &route.name.namespace);
-                let (namespace, ports) = meant.ok_or_else(|| {
-                    missing(format!("no Service or ServiceEntry has the host {host}"))
-                })?;
+                let (namespace, host, ports) = self.backend_of_host(host, route)?;
                 part = subset.as_deref();
                 let mut known = reachable(ports).map(|(port, _)| port.port);
                 let only = known.next().filter(|_| known.next().is_none());
@@ -219,7 +240,7 @@ impl Resolver for Index {
                     None => reachable(ports).next().map(|(port, _)| port.port),
                 };
                 let port = port.or(only).or_else(any).unwrap_or_default();
-                (namespace, host.to_string(), ports, port)
+                (namespace, host, ports, port)
             }
         };
         let found = reachable(ports).find(|(known, _)| known.port == port);

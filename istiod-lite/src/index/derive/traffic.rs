@@ -12,6 +12,7 @@ use crate::{
         endpoint::is_server_name,
         plugin::{Covers, Fails, Target},
         selects,
+        service_entry::Resolution,
     },
     status::{self, Verdict},
     translate::{
@@ -117,7 +118,9 @@ impl Index {
         if let Some(tls) = tls {
             policy.get_or_insert_default().tls = Some(tls);
         }
-        policy.map(|policy| named(policy, host)).transpose()
+        policy
+            .map(|policy| self.with_server_name(policy, host, owner))
+            .transpose()
     }
 
     /// The same for a part of a host.
@@ -145,7 +148,37 @@ impl Index {
             }),
             ..policy
         };
-        named(policy, host)
+        self.with_server_name(policy, host, namespace)
+    }
+
+    /// Completes a policy whose TLS names no server. That is the host, or under a DYNAMIC_DNS wildcard the one that the
+    /// client asks for.
+    fn with_server_name(
+        &self,
+        mut policy: wire::TrafficPolicy,
+        host: &str,
+        namespace: &str,
+    ) -> Result<Box<wire::TrafficPolicy>, Unresolved> {
+        if let Some(tls) = &mut policy.tls
+            && tls.server_name.is_empty()
+        {
+            let mut entries = self
+                .claimants(host)
+                .filter(|(name, _)| *name.namespace == *namespace);
+            let domain = host
+                .strip_prefix("*.")
+                .filter(|_| entries.any(|(_, entry)| entry.resolution == Resolution::DynamicDns));
+            let name = domain.unwrap_or(host);
+            if !is_server_name(name) {
+                let words = format!(
+                    "the DestinationRule of {host} has to say in tls.sni which server TLS is begun with"
+                );
+                return Err(Unresolved::new(Unresolved::PROTOCOL, words));
+            }
+            name.clone_into(&mut tls.server_name);
+            tls.server_name_from_request = domain.is_some();
+        }
+        Ok(Box::new(policy))
     }
 
     /// The workloads behind a host that have these labels, by uid.
@@ -301,26 +334,4 @@ impl Index {
             status::waypoint_accepted(Verdict::True, "PartiallyInvalid", said)
         })
     }
-}
-
-/// A policy whose TLS names the server, which is the host where it says nothing else.
-///
-/// # Errors
-/// The host is none.
-fn named(
-    mut policy: wire::TrafficPolicy,
-    host: &str,
-) -> Result<Box<wire::TrafficPolicy>, Unresolved> {
-    if let Some(tls) = &mut policy.tls
-        && tls.server_name.is_empty()
-    {
-        if !is_server_name(host) {
-            let words = format!(
-                "the DestinationRule of {host} has to say in tls.sni which server TLS is begun with"
-            );
-            return Err(Unresolved::new(Unresolved::PROTOCOL, words));
-        }
-        tls.server_name = host.to_owned();
-    }
-    Ok(Box::new(policy))
 }

@@ -18,6 +18,21 @@ use crate::{
 /// Routes by something that they name.
 type Routes<K> = HashMap<K, BTreeSet<RouteId>>;
 
+#[derive(Clone, Copy)]
+enum Change {
+    Link,
+    Unlink,
+}
+
+impl Change {
+    fn apply<K: Hash + Eq + Clone>(self, routes: &mut Routes<K>, key: &K, id: &RouteId) {
+        match self {
+            Self::Link => link(routes, key, id),
+            Self::Unlink => unlink(routes, key, id),
+        }
+    }
+}
+
 impl Index {
     pub(super) fn set_route(&mut self, id: &RouteId, facts: Option<Route>) {
         let namespace = &id.name.namespace;
@@ -38,20 +53,7 @@ impl Index {
             for parent in &before.parents {
                 unlink(&mut self.world.routes_by_parent, &parent.object, id);
             }
-            for (_, target) in before.targets() {
-                match &target.reference {
-                    Reference::Service { name, .. } => {
-                        unlink(&mut self.world.routes_by_service, name, id);
-                    }
-                    Reference::Host { host, .. } => {
-                        unlink(&mut self.world.routes_by_host, host, id);
-                    }
-                    Reference::Named { host, .. } => {
-                        unlink(&mut self.world.routes_by_host, host, id);
-                    }
-                    Reference::Invalid(_) => {}
-                }
-            }
+            self.index_targets(id, before, Change::Unlink);
             for host in &before.hosts {
                 unlink(&mut self.world.routes_of_host, host, id);
             }
@@ -62,17 +64,7 @@ impl Index {
             for parent in &facts.parents {
                 link(&mut self.world.routes_by_parent, &parent.object, id);
             }
-            for (_, target) in facts.targets() {
-                match &target.reference {
-                    Reference::Service { name, .. } => {
-                        link(&mut self.world.routes_by_service, name, id);
-                    }
-                    Reference::Host { host, .. } | Reference::Named { host, .. } => {
-                        link(&mut self.world.routes_by_host, host, id);
-                    }
-                    Reference::Invalid(_) => {}
-                }
-            }
+            self.index_targets(id, &facts, Change::Link);
             for host in &facts.hosts {
                 link(&mut self.world.routes_of_host, host, id);
             }
@@ -86,6 +78,58 @@ impl Index {
             self.mark_host(host);
         }
         self.forget_deserted(namespace);
+    }
+
+    /// Files a route under what it leads to, the targets of ExternalName Services included.
+    fn index_targets(&mut self, id: &RouteId, route: &Route, change: Change) {
+        for (_, target) in route.targets() {
+            let hosts: Vec<Host> = match &target.reference {
+                Reference::Service { name, .. } => {
+                    change.apply(&mut self.world.routes_by_service, name, id);
+                    let host = self.mesh.hostname(&name.namespace, &name.name);
+                    self.alias_targets(&host).cloned().collect()
+                }
+                Reference::Host { host, .. } | Reference::Named { host, .. } => {
+                    self.alias_targets(host).chain([host]).cloned().collect()
+                }
+                Reference::Invalid(_) => continue,
+            };
+            for host in &hosts {
+                change.apply(&mut self.world.routes_by_host, host, id);
+            }
+        }
+    }
+
+    /// Sets or removes the target of an ExternalName Service, and marks the routes that lead through it.
+    pub(super) fn set_alias(&mut self, service: &NamespacedName, target: Option<&str>) {
+        let host = Host::from(self.mesh.hostname(&service.namespace, &service.name));
+        let target =
+            target.map(|target| Host::from(target.trim_end_matches('.').to_ascii_lowercase()));
+        if self.world.aliases.get(&host) == target.as_ref() {
+            return;
+        }
+        let by_name = self.world.routes_by_service.get(service).into_iter();
+        let ids: BTreeSet<RouteId> = by_name
+            .chain(self.world.routes_by_host.get(&host))
+            .flatten()
+            .cloned()
+            .collect();
+        let routes: Vec<_> = ids
+            .iter()
+            .filter_map(|id| Some((id, self.route(id)?.clone())))
+            .collect();
+        for (id, route) in &routes {
+            self.index_targets(id, route, Change::Unlink);
+        }
+        match target {
+            Some(target) => self.world.aliases.insert(host, target),
+            None => self.world.aliases.remove(&host),
+        };
+        for (id, route) in &routes {
+            self.index_targets(id, route, Change::Link);
+        }
+        let touched = self.with_parents(&ids);
+        self.dirty.extend(touched);
     }
 
     /// Marks what is said of the routes and policies that are for a service.

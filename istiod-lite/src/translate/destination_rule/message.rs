@@ -2,7 +2,9 @@
 //! What a DestinationRule says of a port, as waypoints are told it.
 
 use cluster::kinds::destination_rule as dr;
-use proto::waypoint::{self as wire, hash_key::From, load_balancer::Choice};
+use proto::waypoint::{
+    self as wire, connection_limits::HttpVersion, hash_key::From, load_balancer::Choice,
+};
 
 use super::{super::route::is_token, Told, locality};
 
@@ -220,15 +222,17 @@ fn limits(given: &dr::ConnectionPool, at: &str, told: &mut Told) -> wire::Connec
     if let Some(http) = &given.http {
         let at = format!("{at}.http");
         told.unknown(&at, &http.unknown_fields);
-        let upgrades = matches!(
-            http.h2_upgrade_policy,
-            Some(dr::UpgradePolicy::Upgrade | dr::UpgradePolicy::Unknown(_))
-        );
+        let version = match (http.use_client_protocol, &http.h2_upgrade_policy) {
+            (Some(true), _) => HttpVersion::AsClient,
+            (_, Some(dr::UpgradePolicy::Upgrade)) => HttpVersion::AlwaysHttp2,
+            _ => HttpVersion::AsDeclared,
+        };
+        limits.set_http_version(version);
+        let is_unknown = matches!(http.h2_upgrade_policy, Some(dr::UpgradePolicy::Unknown(_)));
         told.unused(
             &at,
             &[
-                (upgrades, "h2UpgradePolicy"),
-                (http.use_client_protocol == Some(true), "useClientProtocol"),
+                (is_unknown, "h2UpgradePolicy"),
                 (
                     http.max_concurrent_streams.is_some(),
                     "maxConcurrentStreams",

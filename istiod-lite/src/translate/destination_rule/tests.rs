@@ -134,7 +134,7 @@ fn what_can_not_be_used_is_told_by_field() {
             "failover": [{"from": "a", "to": "a"}],
             "failoverPriority": ["topology.istio.io/network", "version", "topology.kubernetes.io/zone"],
         }},
-        "connectionPool": {"tcp": {"maxConnections": -1, "connectTimeout": "soon"}, "http": {"h2UpgradePolicy": "UPGRADE"}},
+        "connectionPool": {"tcp": {"maxConnections": -1, "connectTimeout": "soon"}, "http": {"h2UpgradePolicy": "LATER"}},
         "outlierDetection": {"maxEjectionPercent": 101},
     }});
     let told = notes(spec).join("\n");

@@ -89,6 +89,7 @@ pub(super) fn read(
             namespace: namespace.to_owned(),
         }),
         given_authorities: String::new(),
+        server_name_from_request: false,
     })
 }
 

@@ -18,7 +18,7 @@ const MAX_FILTERS: usize = 16;
 const MAX_HEADERS: usize = 16;
 const MAX_CORS: usize = 64;
 const MAX_CORS_METHODS: usize = 9;
-const DEFAULT_MAX_AGE: u32 = 5;
+pub(super) const DEFAULT_MAX_AGE: u32 = 5;
 const MAX_PATH: usize = 1024;
 
 /// Where filters stand.
@@ -69,7 +69,47 @@ pub(super) fn read(
         let words = "RequestRedirect and URLRewrite exclude each other";
         faults.because(Reason::IncompatibleFilters, &at, words);
     }
+    move_host_to_rewrite(&mut read);
     read
+}
+
+/// Turns a request header modifier that sets Host into a rewrite of the authority, as Istio does. A rewrite's own host wins.
+fn move_host_to_rewrite(filters: &mut Vec<Filter>) {
+    let (mut host, mut rewrite) = (None, None);
+    let redirects = filters.iter().any(Filter::redirects);
+    for filter in filters.iter_mut() {
+        let Filter::Ready(filter) = filter else {
+            continue;
+        };
+        match &mut filter.kind {
+            Some(http_filter::Kind::RequestHeaders(headers)) => {
+                let at = headers
+                    .set
+                    .iter()
+                    .position(|header| header.name.eq_ignore_ascii_case("host"));
+                host = at.map(|at| headers.set.remove(at).value);
+            }
+            Some(http_filter::Kind::Rewrite(found)) => rewrite = Some(found),
+            _ => {}
+        }
+    }
+    match (host.filter(|_| !redirects), rewrite) {
+        (Some(host), Some(rewrite)) if rewrite.hostname.is_empty() => rewrite.hostname = host,
+        (Some(hostname), None) => {
+            filters.push(Filter::ready(http_filter::Kind::Rewrite(wire::Rewrite {
+                hostname,
+                path: None,
+            })))
+        }
+        _ => {}
+    }
+}
+
+/// Which message a header modifier changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Request,
+    Response,
 }
 
 fn filter(
@@ -97,17 +137,23 @@ fn filter(
         faults.add(at, format!("{kind} is not filled in"));
         None
     };
-    let ready = |kind| Some(Filter::Ready(wire::HttpFilter { kind: Some(kind) }));
+    let ready = |kind| Some(Filter::ready(kind));
     match kind {
         FilterType::RequestHeaderModifier => match &filter.request_header_modifier {
             Some(headers) => ready(http_filter::Kind::RequestHeaders(modifier(
-                headers, at, faults,
+                headers,
+                Side::Request,
+                at,
+                faults,
             ))),
             None => missing(faults),
         },
         FilterType::ResponseHeaderModifier => match &filter.response_header_modifier {
             Some(headers) => ready(http_filter::Kind::ResponseHeaders(modifier(
-                headers, at, faults,
+                headers,
+                Side::Response,
+                at,
+                faults,
             ))),
             None => missing(faults),
         },
@@ -146,7 +192,12 @@ fn filter(
     }
 }
 
-fn modifier(headers: &kinds::HeaderFilter, at: &str, faults: &mut Faults) -> wire::HeaderModifier {
+fn modifier(
+    headers: &kinds::HeaderFilter,
+    side: Side,
+    at: &str,
+    faults: &mut Faults,
+) -> wire::HeaderModifier {
     faults.unknown(at, &headers.unknown_fields);
     let mut named: BTreeSet<String> = BTreeSet::new();
     let mut list = |all: &[kinds::HeaderValue], field: &str, faults: &mut Faults| {
@@ -156,9 +207,12 @@ fn modifier(headers: &kinds::HeaderFilter, at: &str, faults: &mut Faults) -> wir
         for (position, one) in all.iter().take(MAX_HEADERS).enumerate() {
             let at = format!("{at}.{field}[{position}]");
             let name = one.name.to_ascii_lowercase();
+            let sets_host = name == "host" && field == "set" && side == Side::Request;
             if !values::is_token(&name) {
                 faults.add(at, format!("{:?} is no name of a header", one.name));
-            } else if let Some(why) = values::why_unchangeable(&name) {
+            } else if sets_host && let Err(words) = values::authority(&one.value) {
+                faults.add(at, words);
+            } else if !sets_host && let Some(why) = values::why_unchangeable(&name) {
                 faults.add(at, format!("{name} {why}"));
             } else if !values::is_header_value(&one.value) {
                 faults.add(
@@ -196,7 +250,12 @@ fn modifier(headers: &kinds::HeaderFilter, at: &str, faults: &mut Faults) -> wir
             remove.push(name.clone());
         }
     }
-    wire::HeaderModifier { set, add, remove }
+    wire::HeaderModifier {
+        set,
+        add,
+        remove,
+        templates: Vec::new(),
+    }
 }
 
 fn redirect(
@@ -408,7 +467,7 @@ fn cors(wanted: &kinds::CorsFilter, at: &str, faults: &mut Faults) -> wire::Cors
 }
 
 /// `scheme://host`, perhaps with a port; the host may begin with a wildcard.
-fn is_origin(text: &str) -> bool {
+pub(super) fn is_origin(text: &str) -> bool {
     let rest = text
         .strip_prefix("http://")
         .or_else(|| text.strip_prefix("https://"));

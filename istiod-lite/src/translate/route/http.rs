@@ -12,7 +12,7 @@ use proto::waypoint as wire;
 use super::{
     Backend, Faults, Filter, HttpRule, Reach, Reason, Route, Rules, Target,
     filters::{self, Place, Prefix},
-    matching, policy, reference, said,
+    matching, policy, reference, said, weighted,
 };
 use crate::facts::created;
 
@@ -126,7 +126,7 @@ impl Draft {
         let broken = !own.0.is_empty();
         if broken {
             message.invalid = said(&own.0);
-        } else if backends.is_empty()
+        } else if weighted(&backends).next().is_none()
             && message.direct_response.is_none()
             && !filters.iter().any(Filter::redirects)
         {
@@ -149,7 +149,7 @@ impl Draft {
     }
 }
 
-/// Where the requests of a rule at `at` go; what has no weight is not even looked at.
+/// Where the requests of a rule at `at` go. Of a backend with weight 0 only the reference is read, for `ResolvedRefs`.
 pub(super) fn backends(
     references: &[kinds::RouteBackendReference],
     at: &str,
@@ -166,11 +166,11 @@ pub(super) fn backends(
             faults.add(format!("{field}.weight"), words);
             continue;
         };
-        if weight == 0 {
-            continue;
+        let mut filters = Vec::new();
+        if weight > 0 {
+            faults.unknown(&field, &one.unknown_fields);
+            filters = filters::read(&one.filters, &field, place, faults);
         }
-        faults.unknown(&field, &one.unknown_fields);
-        let filters = filters::read(&one.filters, &field, place, faults);
         backends.push(Backend {
             weight,
             to: Target {

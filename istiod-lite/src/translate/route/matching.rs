@@ -15,7 +15,7 @@ const MAX_PATH: usize = 1024;
 const MAX_HEADER: usize = 4096;
 const MAX_QUERY: usize = 1024;
 
-pub(super) const METHODS: [&str; 9] = [
+const METHODS: [&str; 9] = [
     "GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH",
 ];
 
@@ -63,7 +63,7 @@ fn http_match(
         headers,
         query: once_each(query, |name| name.to_owned()),
         method,
-        grpc: None,
+        ..wire::HttpMatch::default()
     })
 }
 

@@ -13,6 +13,7 @@ const DEFAULT_ATTEMPTS: u32 = 2;
 /// More are as good as unbounded.
 const MAX_ATTEMPTS: u32 = 100;
 const MAX_SESSION_NAME: usize = 128;
+const MAX_COOKIE_PATH: usize = 1024;
 
 /// Reads the timeouts of a rule at `at`; 0 means that there is none.
 pub(super) fn timeouts(
@@ -113,10 +114,34 @@ pub(super) fn session(
             Carrier::Cookie
         }
     };
-    let name = wanted.session_name.clone().unwrap_or_default();
+    let cookie = wanted.cookie.clone().unwrap_or_default();
+    let (name, field) = match (
+        carrier,
+        cookie.name,
+        wanted.header.clone().and_then(|header| header.name),
+    ) {
+        (Carrier::Cookie, Some(name), _) => (name, "cookie.name"),
+        (Carrier::Header, _, Some(name)) => (name, "header.name"),
+        _ => (
+            wanted.session_name.clone().unwrap_or_default(),
+            "sessionName",
+        ),
+    };
+    let cookie_path = cookie.path.unwrap_or_default();
+    let is_path = cookie_path.starts_with('/')
+        && cookie_path.len() <= MAX_COOKIE_PATH
+        && cookie_path
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && byte != b';');
+    if !cookie_path.is_empty() && !is_path {
+        faults.add(
+            format!("{at}.cookie.path"),
+            format!("{cookie_path:?} is not a cookie path"),
+        );
+    }
     if !name.is_empty() && (name.len() > MAX_SESSION_NAME || !values::is_token(&name)) {
         let words = format!("{name:?} is no name of a cookie or header");
-        faults.add(format!("{at}.sessionName"), words);
+        faults.add(format!("{at}.{field}"), words);
     }
     if name.is_empty() && carrier == Carrier::Header {
         faults.add(
@@ -131,8 +156,11 @@ pub(super) fn session(
         faults,
     );
     let idle = read(wanted.idle_timeout.as_deref(), &at, "idleTimeout", faults);
-    let cookie = wanted.cookie_config.as_ref();
-    match cookie.and_then(|cookie| cookie.lifetime_type.as_ref()) {
+    let (lifetime, field) = match (cookie.lifetime_type, &wanted.cookie_config) {
+        (None, Some(config)) => (config.lifetime_type.clone(), "cookieConfig"),
+        (lifetime, _) => (lifetime, "cookie"),
+    };
+    match &lifetime {
         None | Some(CookieLifetime::Session) => {}
         Some(CookieLifetime::Permanent) if absolute.is_some() => {}
         Some(CookieLifetime::Permanent) => {
@@ -140,7 +168,7 @@ pub(super) fn session(
             faults.add(format!("{at}.absoluteTimeout"), words);
         }
         Some(CookieLifetime::Unknown(other)) => {
-            let field = format!("{at}.cookieConfig.lifetimeType");
+            let field = format!("{at}.{field}.lifetimeType");
             faults.add(field, format!("{other:?} is not known"));
         }
     }
@@ -149,6 +177,8 @@ pub(super) fn session(
         carrier: carrier.into(),
         absolute_timeout: absolute.map(values::wire),
         idle_timeout: idle.map(values::wire),
+        session_cookie: lifetime != Some(CookieLifetime::Permanent),
+        cookie_path,
     })
 }
 

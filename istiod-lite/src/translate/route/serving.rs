@@ -9,7 +9,7 @@ use proto::waypoint as wire;
 
 use super::{
     Backend, Carried, Filter, HttpRule, Parent, Reach, Reference, Route, RouteId, Rules, Target,
-    Unresolved, reachable, said,
+    Unresolved, reachable, said, weighted,
 };
 use crate::facts::{NamespacedName, service::ServicePort};
 
@@ -296,7 +296,9 @@ impl<R: Resolver> Following<'_, R> {
         }
         wire::HttpRule {
             filters: self.filters(&rule.filters),
-            backends: rule.backends.iter().map(|one| self.backend(one)).collect(),
+            backends: weighted(&rule.backends)
+                .map(|one| self.backend(one))
+                .collect(),
             ..rule.message.clone()
         }
     }
@@ -306,6 +308,10 @@ impl<R: Resolver> Following<'_, R> {
         let filter = |filter: &Filter| {
             let kind = match filter {
                 Filter::Ready(ready) => return ready.clone(),
+                Filter::RedirectToRequestPort(redirect) => Kind::Redirect(wire::Redirect {
+                    port: self.asked.into(),
+                    ..redirect.clone()
+                }),
                 Filter::Mirror {
                     to,
                     numerator,
@@ -348,7 +354,7 @@ impl<R: Resolver> Following<'_, R> {
         use wire::tcp_backend::Target;
         let nowhere = if !invalid.is_empty() {
             Some(invalid)
-        } else if backends.is_empty() {
+        } else if weighted(backends).next().is_none() {
             Some("names no backend of any weight".to_owned())
         } else {
             None
@@ -366,6 +372,6 @@ impl<R: Resolver> Following<'_, R> {
                 Err(why) => Target::Invalid(format!("{}: {}", backend.to.field, why.words)),
             }),
         };
-        backends.iter().map(backend).collect()
+        weighted(backends).map(backend).collect()
     }
 }

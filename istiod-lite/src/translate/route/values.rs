@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Values that stand in several places of routes.
 
-use std::time::Duration;
+use std::{net::Ipv6Addr, num::NonZeroU16, time::Duration};
 
 use regex::bytes::RegexBuilder;
+
+use crate::facts::endpoint::is_host;
 
 /// Compiled, an expression may take this many bytes: as many as the waypoint grants it.
 const MAX_EXPRESSION_BYTES: usize = 1 << 18;
@@ -88,8 +90,10 @@ pub(crate) fn is_token(text: &str) -> bool {
 /// Why a header is not a route's to change, by its name in lower case; the waypoint refuses the same ones.
 pub(super) fn why_unchangeable(name: &str) -> Option<&'static str> {
     match name {
-        "host" => Some("is changed by a URLRewrite"),
-        "x-forwarded-client-cert" => Some("says who the client is, which no route may"),
+        "host" => Some("can only be set, and only on a request"),
+        _ if name.replace('_', "-") == "x-forwarded-client-cert" => {
+            Some("says who the client is, which no route may")
+        }
         "connection" | "content-length" | "http2-settings" | "keep-alive" | "proxy-connection"
         | "te" | "trailer" | "transfer-encoding" | "upgrade" => Some("is the connection's"),
         _ => None,
@@ -103,6 +107,32 @@ pub(super) fn is_header_value(text: &str) -> bool {
     (1..=4096).contains(&text.len())
         && text.bytes().all(visible)
         && text.trim_matches(blank) == text
+}
+
+/// Splits `host` or `host:port`, as a Host header may have it.
+pub(super) fn authority(text: &str) -> Result<(&str, Option<u16>), String> {
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) if !text.ends_with(']') => (host, Some(port)),
+        _ => (text, None),
+    };
+    let bracketed = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'));
+    let is_valid = bracketed.map_or_else(|| is_host(host), |ip| ip.parse::<Ipv6Addr>().is_ok())
+        && !port.is_some_and(|port| port.starts_with('+'));
+    match port.map(str::parse::<NonZeroU16>).transpose() {
+        Ok(port) if is_valid => Ok((host, port.map(NonZeroU16::get))),
+        _ => Err(format!("{text:?} is not a host with an optional port")),
+    }
+}
+
+/// Whether a regular expression matches all of a text.
+pub(super) fn matches(pattern: &str, text: &str) -> bool {
+    let whole = RegexBuilder::new(&format!(r"\A(?:{pattern})\z"))
+        .unicode(false)
+        .size_limit(MAX_EXPRESSION_BYTES)
+        .build();
+    whole.is_ok_and(|whole| whole.is_match(text.as_bytes()))
 }
 
 /// Whether an expression can be used, as the waypoint will: as a whole, on bytes, with ASCII classes.

@@ -1,22 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A VirtualService: Istio's own routes. The first rule that is for a request decides, whatever others would fit better.
 //!
-//! What Gateway API's routes have as well is read as theirs, so that it means the same; the rest has its own place in the
-//! contract, or makes its rule answer with an error.
+//! Fields have the meaning that they have in Istio's waypoint. One that cannot be honoured is left out with a note, or makes
+//! its rule answer with an error.
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use cluster::{
-    Kind,
-    kinds::{self, virtual_service as vs},
-};
-use proto::waypoint as wire;
+use cluster::kinds::{self, virtual_service as vs};
+use proto::waypoint::{self as wire, http_filter::Kind};
 
 use super::{
-    Backend, Faults, Host, HttpRule, Reach, Reference, Route, Rules, Target, Unresolved,
-    filters::{self, Place, Prefix},
-    hosts::pattern,
-    http::Draft,
+    Backend, Faults, Filter, Host, HttpRule, Reach, Reference, Route, Rules, Target, Unresolved,
+    hosts::pattern, http::Draft,
 };
 use crate::{
     facts::{NamespacedName, created, endpoint::is_host, service::port_number},
@@ -26,7 +21,10 @@ use crate::{
 mod changes;
 mod conditions;
 mod connections;
+mod cors;
 mod delegation;
+mod headers;
+mod location;
 mod retry;
 
 pub(crate) use delegation::delegates;
@@ -256,7 +254,7 @@ impl Here<'_> {
         let invalid =
             |words: String| Reference::Invalid(Unresolved::new(Unresolved::DESTINATION, words));
         let port = match to.port.as_ref().and_then(|port| port.number) {
-            None => Ok(None),
+            None | Some(0) => Ok(None),
             Some(number) => i32::try_from(number)
                 .ok()
                 .and_then(port_number)
@@ -280,7 +278,7 @@ impl Here<'_> {
 
 /// A port that a condition names; one that is none matches nothing.
 fn port(number: Option<i64>, at: &str, faults: &mut Faults) -> Result<Option<u16>, ()> {
-    let Some(number) = number else {
+    let Some(number) = number.filter(|number| *number != 0) else {
         return Ok(None);
     };
     let port = i32::try_from(number).ok().and_then(port_number);
@@ -302,7 +300,9 @@ fn http(
     mut own: Faults,
     faults: &mut Faults,
 ) -> Option<Ordered> {
-    own.unknown(at, &one.unknown_fields);
+    let mut unknown = one.unknown_fields.clone();
+    unknown.retain(|field, value| field != changes::MIRROR_PERCENT || !value.is_i64());
+    own.unknown(at, &unknown);
     own.at_most(MAX_MATCHES, one.r#match.len(), &format!("{at}.match"));
     let matches = conditions::read(&one.r#match, at, &mut own, faults);
     if matches.is_empty() && !one.r#match.is_empty() {
@@ -310,18 +310,15 @@ fn http(
         faults.0.extend(own.0);
         return None;
     }
-    let place = Place {
-        namespace: here.namespace,
-        kind: Kind::VirtualService,
-        prefix: Prefix::One,
-    };
-    let mut filters = filters::read(
-        &changes::filters_of(one, at, &matches, &mut own),
-        at,
-        place,
-        &mut own,
-    );
-    changes::beyond(one, at, &mut filters, &mut own);
+    let changes = headers::read(one.headers.as_ref(), at, &mut own, faults);
+    let mut filters = changes.filters;
+    let rewrite = location::rewrite(one, changes.host, &matches, at, &mut own);
+    let host_is_rewritten = rewrite
+        .as_ref()
+        .is_some_and(|rewrite| !rewrite.hostname.is_empty());
+    filters.extend(location::redirect(one, &matches, at, &mut own));
+    filters.extend(rewrite.map(|rewrite| Filter::ready(Kind::Rewrite(rewrite))));
+    filters.extend(cors::read(one.cors_policy.as_ref(), at, &mut own));
     filters.extend(changes::mirrors(one, at, here, &mut own));
     if one.redirect.is_some() && !one.route.is_empty() {
         own.add(
@@ -333,15 +330,30 @@ fn http(
         name: one.name.clone().unwrap_or_default(),
         timeouts: retry::timeouts(one, at, &mut own),
         retry: retry::read(one.retries.as_ref(), at, &mut own, faults),
-        fault: changes::fault(one, at, &mut own),
+        dialect: wire::Dialect::Istio.into(),
+        fault: changes::fault(one, at, &mut own, faults),
         direct_response: changes::direct_response(one, at, &mut own),
         ..wire::HttpRule::default()
     };
+    let mut backends = backends(one, at, here, &mut own, faults);
+    // Istio lets the host of a weighted destination override the rule's, but not that of the only destination.
+    if host_is_rewritten && one.route.len() == 1 {
+        for backend in &mut backends {
+            backend.filters.retain(|filter| {
+                !matches!(
+                    filter,
+                    Filter::Ready(wire::HttpFilter {
+                        kind: Some(Kind::Rewrite(_))
+                    })
+                )
+            });
+        }
+    }
     let draft = Draft {
         message,
         wanted: 0,
         filters,
-        backends: backends(one, at, here, place, &mut own),
+        backends,
     };
     let mut rule = draft.finish(own, faults);
     rule.reach = Reach::Matched;
@@ -368,8 +380,8 @@ fn backends(
     one: &vs::HttpRoute,
     at: &str,
     here: Here<'_>,
-    place: Place<'_>,
     own: &mut Faults,
+    notes: &mut Faults,
 ) -> Vec<Backend> {
     own.at_most(MAX_BACKENDS, one.route.len(), &format!("{at}.route"));
     let only = one.route.len() == 1;
@@ -378,10 +390,13 @@ fn backends(
         let at = format!("{at}.route[{position}]");
         own.unknown(&at, &to.unknown_fields);
         let weight = weight(to.weight, only, &at, own);
-        let headers = to.headers.as_ref().map_or(Vec::new(), |headers| {
-            changes::headers_of(headers, &format!("{at}.headers"), own)
+        let changes = headers::read(to.headers.as_ref(), &at, own, notes);
+        let mut filters = changes.filters;
+        let rewrite = changes.host.map(|hostname| wire::Rewrite {
+            hostname,
+            path: None,
         });
-        let filters = filters::read(&headers, &at, place, own);
+        filters.extend(rewrite.map(|rewrite| Filter::ready(Kind::Rewrite(rewrite))));
         if weight > 0 {
             backends.push(Backend {
                 weight,

@@ -395,6 +395,12 @@ fn the_class_is_made_where_there_is_none_and_another_of_that_name_is_left_alone(
         matches!(&said[..], [Task::Say { object, .. }] if *object == class),
         "{said:?}"
     );
+    let [Task::Say { body, .. }] = &said[..] else {
+        unreachable!()
+    };
+    let features = body["status"]["supportedFeatures"].as_array().unwrap();
+    assert!(features.contains(&json!({"name": "HTTPRoute"})));
+    assert!(features.is_sorted_by_key(|feature| feature["name"].as_str()));
 
     state.hear(Event::Deleted(class));
     assert_eq!(state.due(now(), false).len(), 1, "at once");

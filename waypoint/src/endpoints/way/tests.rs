@@ -86,8 +86,8 @@ fn check(endpoint: Workload, service: Service, expected: &str) {
         Ok(choice) => {
             assert_eq!(choice.endpoint().port, 8080);
             let place = match choice.place {
-                Place::At(address) => address.to_string(),
-                Place::Named(host, port) => format!("{host}:{port}"),
+                Place::At(address) | Place::Original(address) => address.to_string(),
+                Place::Named(host, port) | Place::Requested(host, port) => format!("{host}:{port}"),
             };
             match choice.way {
                 Way::Plain => format!("plain {place}"),

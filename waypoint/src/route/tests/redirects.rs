@@ -335,8 +335,10 @@ fn what_leads_nowhere_is_answered_as_an_error() {
             ..Redirect::default()
         });
         check_bad("/", kind, &format!("redirect: {host:?} is not a host"));
+        // A rewrite may name a port.
+        let host = host.replace(":80", ":x");
         let kind = Kind::Rewrite(Rewrite {
-            hostname: host.into(),
+            hostname: host.clone(),
             path: None,
         });
         check_bad("/", kind, &format!("rewrite: {host:?} is not a host"));

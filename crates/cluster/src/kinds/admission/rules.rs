@@ -15,7 +15,7 @@ const TARGETS: &str = "['/Service', 'core/Service', 'networking.istio.io/Service
 
 /// Fields of Istio's API that the types do not have, by the end of their parent's path. They are admitted, and the
 /// control plane reports them as unsupported.
-const UNREAD: [(&str, &[&str]); 12] = [
+const UNREAD: [(&str, &[&str]); 10] = [
     (".jwtRules[]", &["jwks_uri", "presence"]),
     (".connectionPool.http", &["http2KeepAlive"]),
     (
@@ -28,11 +28,10 @@ const UNREAD: [(&str, &[&str]); 12] = [
         &["consecutiveErrors", "outlierDetectionHttpErrorCodes"],
     ),
     (".retryBudget", &["budgetInterval"]),
-    (".corsPolicy", &["allowOrigin"]),
     (".fault.abort", &["http2Error"]),
-    (".fault.delay", &["exponentialDelay", "percent"]),
-    (".http[]", &["mirrorPercent", "mirror_percent"]),
-    (".redirect", &["prefixRewrite"]),
+    (".fault.delay", &["exponentialDelay"]),
+    // Not camel case, so the control plane reads it from the unknown fields.
+    (".http[]", &["mirror_percent"]),
     (".tcp[].match[]", &["sourceSubnet"]),
 ];
 

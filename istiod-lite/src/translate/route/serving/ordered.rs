@@ -77,11 +77,16 @@ impl<R: Resolver> At<'_, R> {
             in_order: true,
             ..wire::RouteTable::default()
         };
-        let mut virtuals = self.virtuals.iter();
-        let is_http = !matches!(speaks, Protocol::Tcp | Protocol::Tls);
-        if is_http && virtuals.any(|(_, rules)| !rules.http.is_empty()) {
-            table.http = self.http();
-            return Some(table);
+        if !matches!(speaks, Protocol::Tcp | Protocol::Tls) {
+            let http = self.http();
+            if http.iter().any(|route| !route.rules.is_empty()) {
+                table.http = http;
+                return Some(table);
+            }
+            // As in Istio, a port that no rule applies to keeps its default route.
+            if !http.is_empty() && speaks != Protocol::Detect {
+                return None;
+            }
         }
         if speaks == Protocol::Tls {
             table.tls = self.tls();

@@ -8,12 +8,13 @@ use regex::escape;
 use wire::{path_match::Kind, value_match::Value};
 
 use super::{
-    super::{Faults, matching::METHODS, values},
+    super::{Faults, values},
     MAX_MATCHES, Scoped, in_mesh, port,
 };
 
 const MAX_TEXT: usize = 4096;
 const MAX_VALUES: usize = 64;
+pub(super) const PSEUDO_HEADERS: [&str; 4] = [":authority", ":method", ":path", ":scheme"];
 
 /// Reads the conditions of a rule at `at`.
 pub(super) fn read(
@@ -61,15 +62,10 @@ fn condition(
             None
         })
     });
-    let method = one.method.as_ref().map(|method| match text(method) {
-        Ok(How::Exact(name)) if METHODS.contains(&name) => Ok(name.to_owned()),
-        Ok(_) => Err("can be matched only exactly, by a name of HTTP".to_owned()),
-        Err(words) => Err(words),
-    });
-    let method = method.transpose().unwrap_or_else(|words| {
-        own.add(format!("{at}.method"), words);
-        None
-    });
+    let prefix_length = match one.uri.as_ref().map(text) {
+        Some(Ok(How::Start(prefix))) if one.ignore_uri_case && path.is_some() => prefix.len(),
+        _ => 0,
+    };
     let mut headers = values(&one.headers, &format!("{at}.headers"), false, own);
     headers.extend(values(
         &one.without_headers,
@@ -77,18 +73,27 @@ fn condition(
         true,
         own,
     ));
-    if let Some(authority) = &one.authority {
-        match text(authority).and_then(value) {
-            Ok(value) => headers.push(wire::ValueMatch {
-                name: "host".to_owned(),
+    let mut method = String::new();
+    for (given, field, name) in [
+        (&one.authority, "authority", "host"),
+        (&one.method, "method", ":method"),
+    ] {
+        match given.as_ref().map(|given| text(given).and_then(value)) {
+            None => {}
+            Some(Ok(Value::Exact(exact))) if field == "method" && values::is_token(&exact) => {
+                method = exact
+            }
+            Some(Ok(value)) => headers.push(wire::ValueMatch {
+                name: name.to_owned(),
                 value: Some(value),
                 inverted: false,
             }),
-            Err(words) => own.add(format!("{at}.authority"), words),
+            Some(Err(words)) => own.add(format!("{at}.{field}"), words),
         }
     }
     for header in &headers {
-        if !values::is_token(&header.name) && !is_claim(&header.name) {
+        let name = header.name.as_str();
+        if !values::is_token(name) && !is_claim(name) && !PSEUDO_HEADERS.contains(&name) {
             own.add(
                 format!("{at}.headers"),
                 format!("{:?} is no name of a header", header.name),
@@ -104,8 +109,18 @@ fn condition(
         Ok(How::Exact(text)) => text == "http",
         Ok(How::Start(text)) => "http".starts_with(text),
         Ok(How::Any) => true,
-        Ok(How::Pattern(_)) | Err(_) => false,
+        Ok(How::Pattern(pattern)) => values::matches(pattern, "http"),
+        Err(_) => false,
     });
+    if let Some(Ok(How::Exact(uri) | How::Start(uri))) = one.uri.as_ref().map(text)
+        && path.is_some()
+        && !uri.starts_with('/')
+    {
+        notes.add(
+            format!("{at}.uri"),
+            format!("{uri:?} does not begin with a slash, so it matches no request"),
+        );
+    }
     // As in Istio, which labels a client has is not known to a waypoint.
     if !one.source_labels.is_empty() {
         notes.add(
@@ -121,8 +136,9 @@ fn condition(
             path: path.map(|kind| wire::PathMatch { kind: Some(kind) }),
             headers,
             query,
-            method: method.unwrap_or_default(),
+            method,
             grpc: None,
+            prefix_length: u32::try_from(prefix_length).unwrap_or_default(),
         },
     })
 }
@@ -142,6 +158,8 @@ pub(super) fn text(one: &vs::StringMatch) -> Result<How<'_>, String> {
     let how = match (&one.exact, &one.prefix, &one.regex) {
         (Some(text), None, None) => How::Exact(text),
         (None, Some(text), None) => How::Start(text),
+        // Istio's way to say "present".
+        (None, None, Some(text)) if text == "*" => How::Any,
         (None, None, Some(text)) => How::Pattern(text),
         (None, None, None) => How::Any,
         _ => return Err("has more than one of exact, prefix and regex".to_owned()),
@@ -156,28 +174,12 @@ pub(super) fn text(one: &vs::StringMatch) -> Result<How<'_>, String> {
 
 /// None: any path.
 fn path(how: How<'_>, any_case: bool) -> Result<Option<Kind>, String> {
-    let slashed = |text: &str| match text.starts_with('/') {
-        true => Ok(()),
-        false => Err(format!("{text:?} does not begin with a slash")),
-    };
     Ok(Some(match how {
         How::Any | How::Start("/" | "") => return Ok(None),
-        How::Exact(text) if any_case => {
-            slashed(text)?;
-            Kind::Regex(format!("(?i:{})", escape(text)))
-        }
-        How::Exact(text) => {
-            slashed(text)?;
-            Kind::Exact(text.to_owned())
-        }
-        How::Start(text) if any_case => {
-            slashed(text)?;
-            Kind::Regex(format!("(?i:{}).*", escape(text)))
-        }
-        How::Start(text) => {
-            slashed(text)?;
-            Kind::Start(text.to_owned())
-        }
+        How::Exact(text) if any_case => Kind::Regex(format!("(?i:{})", escape(text))),
+        How::Exact(text) => Kind::Exact(text.to_owned()),
+        How::Start(text) if any_case => Kind::Regex(format!("(?i:{}).*", escape(text))),
+        How::Start(text) => Kind::Start(text.to_owned()),
         // Case is the expression's own to say, as in Istio.
         How::Pattern(text) => {
             values::expression(text)?;

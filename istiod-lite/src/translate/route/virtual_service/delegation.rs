@@ -118,6 +118,7 @@ fn with_defaults(leaf: &vs::HttpRoute, root: &vs::HttpRoute, here: Here<'_>) -> 
     if rule.mirror.is_none() {
         rule.mirror = root.mirror.as_ref().map(full);
         rule.mirror_percentage = root.mirror_percentage.clone();
+        rule.mirror_percent = root.mirror_percent;
     }
     if rule.mirrors.is_empty() {
         let mirrors = root.mirrors.iter().map(|mirror| vs::Mirror {
