@@ -173,6 +173,7 @@ fn workload_service() {
                 routing_preference: vec![Scope::Network.into(), Scope::Region.into()],
                 mode: Mode::Failover.into(),
                 health_policy: HealthPolicy::AllowAll.into(),
+                client_ip_affinity: false,
             }),
             ip_families: workload::IpFamilies::Dual.into(),
             extensions: vec![extension()],

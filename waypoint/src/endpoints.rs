@@ -6,6 +6,7 @@
 //! with its address and the way to it. What to make of failures is `mesh::standing`'s and `resilience`'s to say.
 
 mod carried;
+mod client;
 pub mod declared;
 mod observed;
 mod queue;
@@ -73,6 +74,8 @@ pub struct Asked<'a> {
     pub tried: &'a [Endpoint],
     /// The client, unless this waypoint asks for itself.
     pub speaks_for: Option<&'a SpiffeId>,
+    /// That client's address.
+    pub client: Option<std::net::IpAddr>,
     /// For services whose endpoint the client chooses.
     pub requested: Requested<'a>,
 }
@@ -172,10 +175,13 @@ impl Endpoints {
             service,
             port,
             policy: asked.policy,
-            key: asked.key,
+            key: asked
+                .key
+                .or_else(|| client::affinity(service, asked.client)),
             pin: asked.pin,
         };
-        let picked = asked.observed.pick(&known.mesh, pod, of, seen, rng);
+        let source = client::source(&known.mesh, service, pod, asked.client);
+        let picked = asked.observed.pick(&known.mesh, &source, of, seen, rng);
         let picked = picked.map_err(|reason| Failure::NoEndpoint {
             name: format!("service {}", service.key()).into(),
             reason,

@@ -23,7 +23,7 @@ pub mod locality;
 pub mod pick;
 
 pub mod affinity;
-pub mod hash;
+pub use mesh::hash;
 pub mod load;
 pub mod slow_start;
 

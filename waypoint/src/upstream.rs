@@ -100,6 +100,7 @@ pub async fn connect_as_requested(
                 pin: None,
                 tried: &tried,
                 speaks_for: Some(&arrival.identity),
+                client: Some(arrival.peer.ip()),
                 requested,
             };
             let endpoints = &waypoint.endpoints;

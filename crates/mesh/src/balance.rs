@@ -21,6 +21,7 @@ use rand::{Rng, RngExt};
 use spiffe::SpiffeId;
 
 use crate::address::GatewayAddress;
+use crate::hash::{self, Key};
 use crate::service::{HealthPolicy, LoadBalancer, Mode, Scope, Service};
 use crate::standing::{Endpoint, Seen};
 use crate::store::{Found, Store};
@@ -89,8 +90,14 @@ pub fn pick(
     let preferred = preferred(permitted, service, source, seen);
     let weight = |candidate: &Candidate<'_>| u64::from(candidate.0.capacity);
     let load = |candidate: &Candidate<'_>| u64::from(seen.standings.load(&endpoint(candidate)));
-    let drawn = draw(&preferred, weight, load, rng).ok_or(NoEndpoint::NoCapacity)?;
-    Ok(upstream(drawn, service))
+    let chosen = if service.load_balancer.client_ip_affinity {
+        let endpoints: Vec<_> = preferred.iter().map(endpoint).collect();
+        let weighted = endpoints.iter().zip(preferred.iter().map(weight));
+        hash::choose(Key::new(source.uid.as_bytes()), weighted).map(|place| preferred[place])
+    } else {
+        draw(&preferred, weight, load, rng)
+    };
+    Ok(upstream(chosen.ok_or(NoEndpoint::NoCapacity)?, service))
 }
 
 /// An endpoint and its port.
@@ -184,7 +191,11 @@ pub fn identities(workload: &Workload, service: Option<&Service>) -> Arc<[Spiffe
         .collect()
 }
 
-fn candidates<'s>(
+/// The endpoints that are ready, reachable and serve the port, in any locality.
+///
+/// # Errors
+/// Names what left no endpoint.
+pub fn candidates<'s>(
     store: &'s Store,
     service: &Service,
     source: &Workload,

@@ -34,6 +34,7 @@ pub mod store;
 pub mod standing;
 
 pub mod balance;
+pub mod hash;
 
 pub mod authorize;
 

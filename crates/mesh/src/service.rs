@@ -153,6 +153,9 @@ pub struct LoadBalancer {
     pub mode: Mode,
     /// Which endpoints take traffic.
     pub health_policy: HealthPolicy,
+    /// Whether a client stays with one endpoint (`sessionAffinity: ClientIP`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub client_ip_affinity: bool,
 }
 
 /// What a client and an endpoint may have in common.

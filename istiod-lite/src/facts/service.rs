@@ -35,6 +35,8 @@ pub struct Service {
     pub distribution_said: Said,
     /// Which endpoints count as members.
     pub membership: Membership,
+    /// Whether a client stays with one endpoint.
+    pub client_ip_affinity: bool,
     /// The waypoint that it asks for.
     pub waypoint: WaypointWish,
     /// Whether ingress passes through it, where it says so.
@@ -149,11 +151,29 @@ pub fn read(service: &core::Service) -> Option<Read<Service>> {
             Some(true) => Membership::All,
             _ => Membership::Ready,
         },
+        client_ip_affinity: client_ip_affinity(&spec, &mut problems),
         bypass: Bypass::read(&service.metadata),
         waypoint: WaypointWish::read(&service.metadata),
         ingress: ingress(&labels),
     };
     Some(Read { facts, problems })
+}
+
+fn client_ip_affinity(spec: &core::ServiceSpec, problems: &mut Vec<Problem>) -> bool {
+    /// The API server fills this in.
+    const DEFAULT_TIMEOUT: i32 = 10_800;
+    if spec.session_affinity.as_deref() != Some("ClientIP") {
+        return false;
+    }
+    let config = spec.session_affinity_config.as_ref();
+    let timeout = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
+    if timeout.is_some_and(|seconds| seconds != DEFAULT_TIMEOUT) {
+        problems.push(Problem::new(
+            "spec.sessionAffinityConfig.clientIP.timeoutSeconds",
+            "is ignored: affinity is by consistent hash and does not expire",
+        ));
+    }
+    true
 }
 
 fn vips(spec: &core::ServiceSpec, problems: &mut Vec<Problem>) -> Vec<IpAddr> {
@@ -320,6 +340,19 @@ mod tests {
 
     fn protocol(port: serde_json::Value) -> AppProtocol {
         service(serde_json::json!({"spec": {"ports": [port]}})).ports[0].protocol
+    }
+
+    #[test]
+    fn client_ip_affinity_is_read_and_a_custom_timeout_is_reported() {
+        for (seconds, problems) in [(10_800, 0), (60, 1)] {
+            let object = serde_json::from_value(serde_json::json!({"spec": {
+                "sessionAffinity": "ClientIP",
+                "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": seconds}},
+            }}));
+            let read = read(&object.expect("a service")).expect("not an ExternalName");
+            assert!(read.facts.client_ip_affinity);
+            assert_eq!(read.problems.len(), problems);
+        }
     }
 
     #[test]

@@ -36,6 +36,13 @@ pub fn kubernetes(mesh: &Mesh, service: &Service, input: Input<'_>) -> wire::Ser
         network,
         ..
     } = input;
+    let mut balancing = load_balancing(
+        inherited(service.distribution, service.distribution_said, namespace),
+        service.membership,
+    );
+    if service.client_ip_affinity {
+        balancing.get_or_insert_default().client_ip_affinity = true;
+    }
     wire::Service {
         hostname: mesh.hostname(&name.namespace, &name.name),
         addresses: service
@@ -44,10 +51,7 @@ pub fn kubernetes(mesh: &Mesh, service: &Service, input: Input<'_>) -> wire::Ser
             .map(|ip| network_address(network, *ip))
             .collect(),
         ports: ports::of_kubernetes_service(service),
-        load_balancing: load_balancing(
-            inherited(service.distribution, service.distribution_said, namespace),
-            service.membership,
-        ),
+        load_balancing: balancing,
         ip_families: service.ip_families.into(),
         canonical: true,
         ..common(input, service.ingress)
@@ -200,5 +204,6 @@ fn load_balancing(
         routing_preference: scopes.iter().map(|scope| (*scope).into()).collect(),
         mode: mode.into(),
         health_policy: health.into(),
+        client_ip_affinity: false,
     })
 }

@@ -147,7 +147,7 @@ impl Observed {
             |before| {
                 let rule = PortRule::Defined;
                 // Who is not ready is not there: when it is, it is new.
-                let ready = balance::permitted(store, service, source, port, rule, &[]);
+                let ready = balance::candidates(store, service, source, port, rule);
                 let ready = ready.unwrap_or_default();
                 let ready = ready.iter().map(balance::endpoint).filter(|endpoint| {
                     counting.is_none_or(|counting| counting.contains(&*endpoint.workload))
@@ -163,7 +163,7 @@ impl Observed {
         let out = self.out.read();
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let strategy = match (&policy.balancing, asked.key) {
-            (Balancing::Hash(_), Some(key)) => Strategy::Hash(key),
+            (_, Some(key)) => Strategy::Hash(key),
             (Balancing::PeakEwma | Balancing::Hash(_), _) => Strategy::PeakEwma,
             (Balancing::LeastRequest, _) => Strategy::LeastRequest,
             (Balancing::RoundRobin, _) => Strategy::RoundRobin(turn),

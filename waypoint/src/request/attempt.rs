@@ -321,6 +321,7 @@ impl Attempts<'_> {
                 pin: self.pin,
                 tried,
                 speaks_for: self.speaks_for,
+                client: self.speaks_for.map(|_| self.conversation.arrival.peer.ip()),
                 // A client does not choose whom the waypoint asks for itself.
                 requested: self.speaks_for.map_or_else(Requested::default, |_| {
                     self.conversation.requested(self.target.host.as_deref())

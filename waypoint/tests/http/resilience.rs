@@ -453,3 +453,25 @@ async fn a_request_that_crosses_with_the_end_of_its_connection_is_sent_again_if_
     assert!(refused.body.contains("UC"), "{refused:?}");
     assert_eq!(asked.load(Ordering::SeqCst), 4);
 }
+
+#[tokio::test]
+async fn client_ip_affinity_keeps_a_client_with_one_endpoint() {
+    let mut world = World::new().await;
+    let named =
+        |name: &'static str| speaking(move |_| async move { Response::new(Full::from(name)) });
+    let to = world.service("app", &[named("a").await, named("b").await]);
+    world.state.update_mesh(|mesh| {
+        let mut service = mesh::Service::clone(mesh.service("shop", &host("app")).unwrap());
+        service.load_balancer.client_ip_affinity = true;
+        mesh.upsert_service(service)
+    });
+    let in_turn = balanced(Choice::Simple(Simple::RoundRobin.into()));
+    world.serve_by("app", Protocol::Http1, vec![], in_turn);
+    let mut names = BTreeSet::new();
+    for _ in 0..6 {
+        let answer = world.get(to, "/").await;
+        assert_eq!(answer.status, 200);
+        names.insert(answer.body);
+    }
+    assert_eq!(names.len(), 1, "{names:?}");
+}

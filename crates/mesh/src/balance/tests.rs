@@ -545,3 +545,21 @@ fn without_an_address_there_is_a_name_or_nothing() {
         Address::Unreachable
     );
 }
+
+#[test]
+fn client_ip_affinity_keeps_each_client_with_one_endpoint_and_spreads_clients() {
+    let mut sticky = service();
+    sticky.load_balancer.client_ip_affinity = true;
+    let endpoints = ["a", "b", "c"].map(|uid| workload(uid, "10.0.0.1"));
+    let (store, sticky) = store(sticky, endpoints.into());
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut used = std::collections::BTreeSet::new();
+    for client in 0..30 {
+        let source = workload(&format!("client-{client}"), "10.0.1.1");
+        let mut pick = || pick_unseen(&store, &sticky, &source, 80, &mut rng).unwrap();
+        let first = pick();
+        assert!((0..10).all(|_| pick() == first));
+        used.insert(first.workload.uid.clone());
+    }
+    assert_eq!(used.len(), 3);
+}

@@ -140,6 +140,7 @@ fn load_balancer(wire: wire::LoadBalancing) -> Result<LoadBalancer, Fault> {
         .collect::<Result<_, _>>()?;
     Ok(LoadBalancer {
         routing_preferences,
+        client_ip_affinity: wire.client_ip_affinity,
         mode: match known("mode", wire.mode)? {
             lb::Mode::UnspecifiedMode => Mode::Standard,
             lb::Mode::Strict => Mode::Strict,

@@ -256,6 +256,7 @@ fn a_full_service_arrives_whole() {
             routing_preference: vec![6, 1],
             mode: wire::load_balancing::Mode::Failover.into(),
             health_policy: 1,
+            client_ip_affinity: false,
         }),
         ip_families: 2,
         visibility: 1,

@@ -5,8 +5,9 @@
 //! In: a key, endpoints with weights. Out: the one whose own draw for this key is highest (rendezvous hashing). No ring has
 //! to be built or kept, each endpoint gets its share by weight exactly, and a choice costs one hash per endpoint.
 
-use mesh::Endpoint;
 use xxhash_rust::xxh64::{Xxh64, xxh64};
+
+use crate::Endpoint;
 
 /// What requests are told apart by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
