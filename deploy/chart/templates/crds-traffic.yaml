@@ -966,6 +966,10 @@ spec:
                             items:
                               type: string
                             type: array
+                          allowOrigin:
+                            items:
+                              type: string
+                            type: array
                           allowOrigins:
                             items:
                               properties:
@@ -1034,6 +1038,8 @@ spec:
                             properties:
                               fixedDelay:
                                 type: string
+                              percent:
+                                type: integer
                               percentage:
                                 properties:
                                   value:
@@ -1194,6 +1200,8 @@ spec:
                             type: string
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
+                      mirrorPercent:
+                        type: integer
                       mirrorPercentage:
                         properties:
                           value:
@@ -1239,6 +1247,8 @@ spec:
                             type: string
                           port:
                             type: integer
+                          prefixRewrite:
+                            type: string
                           redirectCode:
                             type: integer
                           scheme:
