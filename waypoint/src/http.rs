@@ -44,8 +44,8 @@ use crate::waypoint::Waypoint;
 /// Bytes that may be on their way on one stream.
 const STREAM_WINDOW: u32 = 1 << 20;
 
-/// The largest window that HTTP/2 allows (RFC 9113 §6.9.1).
-const MAX_WINDOW: u32 = (1 << 31) - 1;
+/// What one client connection may make the waypoint buffer.
+const CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
 
 /// How long an HTTP/1 connection is idle, at least, before what the library holds for it is given back: some 16 KiB of
 /// buffers.
@@ -364,10 +364,7 @@ async fn serve_http2(
         .max_concurrent_streams(limits.streams)
         .max_header_list_size(limits.headers.bytes)
         .initial_stream_window_size(STREAM_WINDOW)
-        // Room for every stream's window, so that bodies that no endpoint reads do not stall the others.
-        .initial_connection_window_size(
-            STREAM_WINDOW.saturating_mul(limits.streams).min(MAX_WINDOW),
-        )
+        .initial_connection_window_size(CONNECTION_WINDOW)
         .serve_connection(client, service);
     let mut connection = pin!(connection);
     tokio::select! {
