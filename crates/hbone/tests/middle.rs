@@ -47,6 +47,8 @@ struct Through {
     outcomes: mpsc::UnboundedReceiver<Outcome>,
     stop: Stop,
     _drain: watch::Sender<bool>,
+    /// It outlives the relay, as in a proxy. Closing the tunnel during an upload would reset its socket.
+    _pool: Pool,
 }
 
 impl Through {
@@ -84,7 +86,6 @@ impl Through {
             .unwrap();
         let (client, captured) = tcp_pair().await;
         tokio::spawn(async move {
-            let _pool = pool;
             let meter = Arc::new(Meter::new());
             stream.relay(captured, &meter, &Stop::new()).await
         });
@@ -93,6 +94,7 @@ impl Through {
             outcomes,
             stop,
             _drain: drain,
+            _pool: pool,
         }
     }
 
