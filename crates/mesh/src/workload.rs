@@ -119,7 +119,11 @@ impl Workload {
 
     /// Whether a user wrote its address: in a WorkloadEntry, a ServiceEntry or an EndpointSlice.
     pub fn is_declared(&self) -> bool {
-        self.uid.contains("/networking.istio.io/") || self.uid.contains("/discovery.k8s.io/")
+        // A uid is `cluster/group/kind/...`, and this runs for every connection.
+        let uid = self.uid.as_bytes();
+        let cluster = uid.iter().position(|byte| *byte == b'/');
+        let rest = &uid[cluster.unwrap_or(0)..];
+        rest.starts_with(b"/networking.istio.io/") || rest.starts_with(b"/discovery.k8s.io/")
     }
 
     /// Whether connections to its address go through a tunnel, to itself or to its waypoint.

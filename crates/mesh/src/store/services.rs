@@ -139,6 +139,9 @@ impl Services {
         client_namespace: Option<&str>,
     ) -> Option<&Arc<Service>> {
         let sharing = self.vips.get(network)?.get(&address)?;
+        if let [only] = &sharing[..] {
+            return only.is_visible_to(client_namespace).then_some(only);
+        }
         let kubernetes = sharing.iter().filter(|service| service.is_kubernetes());
         preferred(kubernetes, client_namespace)
             .or_else(|| preferred(sharing.iter(), client_namespace))

@@ -139,6 +139,9 @@ impl Workloads {
     /// of ServiceEntries, then those that speak HBONE.
     pub(super) fn by_address(&self, network: &str, address: IpAddr) -> Option<&Arc<Workload>> {
         let sharing = self.by_address.get(network)?.get(&address)?;
+        if let Few::One(only) = sharing {
+            return Some(only);
+        }
         sharing.as_slice().iter().min_by_key(|workload| {
             (
                 !workload.uid.contains("//Pod/"),
