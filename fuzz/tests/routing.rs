@@ -110,7 +110,9 @@ fn outcome(service: &Service, port: u16, text: &str) -> String {
             status, headers, ..
         }) => format!("{}{}", status.as_str(), listed(&headers)),
         Answer::Here(Here::Direct { response, .. }) => response.status.as_str().to_owned(),
-        Answer::Here(Here::Refuse { reason, .. }) => reason.status().as_str().to_owned(),
+        Answer::Here(Here::Refuse { reason, .. }) => {
+            format!("{} {}", reason.status().as_str(), reason.flag())
+        }
     }
 }
 
@@ -133,9 +135,9 @@ fn a_virtual_service_has_istios_meaning() {
         ("GET /spa?a=b", "301 http://other.example/?a=b#/start"),
         ("GET /old/x?a=b", "308 https://app:8080/new/x?a=b"),
         ("PUT /write", "202"),
-        ("GET /write", "404"),
+        ("GET /write", "404 NR"),
         ("GET /present x-in=1", "203"),
-        ("GET /present", "404"),
+        ("GET /present", "404 NR"),
         (
             "OPTIONS /cors origin=capacitor://localhost access-control-request-method=PUT",
             "200 access-control-allow-methods=GET, PUT access-control-allow-origin=capacitor://localhost access-control-max-age=604800 vary=origin",
@@ -146,7 +148,21 @@ fn a_virtual_service_has_istios_meaning() {
         ),
         ("GET /fault", "app /fault ->"),
         ("GET /alias", "cart /alias ->"),
-        ("GET /loop", "500"),
+        ("GET /loop", "503 NC"),
+        ("GET /no-host", "503 NC"),
+        ("GET /no-subset", "503 NC"),
+        ("GET /no-port", "503 NC"),
+        ("GET /a/b-c.d", "202"),
+        ("GET /c/a.b", "202"),
+        ("GET /c/axb", "404 NR"),
+        ("GET / x-template=/u/{id}", "202"),
+        ("GET /quoted.a-b", "app /a-b ->"),
+        ("GET /?q=a%20b", "202"),
+        ("GET /?q=a+b", "404 NR"),
+        ("GET /?q=a%2520b", "404 NR"),
+        ("GET /?%71=a%20b", "404 NR"),
+        ("GET /?r=a+b", "202"),
+        ("GET /?r=a%2Bb", "404 NR"),
     ] {
         assert_eq!(outcome(&app, 8080, request), expected, "{request}");
     }
@@ -181,5 +197,17 @@ fn an_http_route_sets_the_host_and_keeps_sessions_as_it_says() {
     ] {
         let seen = outcome(&cart, 80, request);
         assert!(seen.starts_with(start) && seen.ends_with(end), "{seen}");
+    }
+}
+
+#[test]
+fn an_http_route_decodes_the_query_and_answers_500_for_an_unknown_backend() {
+    let cart = service("cart");
+    for request in ["GET /?q=a%20b", "GET /?%71=a+b", "GET /a/b-c.d"] {
+        assert_eq!(
+            outcome(&cart, 80, request),
+            "500 invalid_backend",
+            "{request}"
+        );
     }
 }

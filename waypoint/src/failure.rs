@@ -121,6 +121,8 @@ pub enum Flag {
     None,
     /// No route leads there.
     NoRoute,
+    /// A VirtualService's destination could not be resolved.
+    NoCluster,
     /// No endpoint can take it.
     NoHealthyUpstream,
     /// The endpoint could not be connected to.
@@ -154,6 +156,7 @@ impl Flag {
         match self {
             Self::None => "-",
             Self::NoRoute => "NR",
+            Self::NoCluster => "NC",
             Self::NoHealthyUpstream => "UH",
             Self::UpstreamConnectionFailure => "UF",
             Self::UpstreamConnectionTermination => "UC",

@@ -111,8 +111,10 @@ fn rules_of_a_virtual_service_choose_among_the_subsets_of_a_destination_rule() {
     let asked: std::collections::BTreeSet<String> = asked.collect();
     assert_eq!(asked.into_iter().collect::<Vec<_>>(), ["new", "old"]);
     let report = ask_of(BOOKS, "/gone", None).unwrap();
-    assert!(is_refused(&report), "{report:?}");
+    let unavailable = Outcome::Failed("status 503".to_owned());
+    assert_eq!(report.outcome, unavailable, "{report:?}");
     let entry = waypoint_entry("the request", |entry| entry.is("path", "/gone"));
+    assert!(entry.is("response_flags", "NC"), "{entry}");
     let why = entry.to_string();
     assert!(why.contains("has a subset"), "{why}");
 }

@@ -20,6 +20,7 @@ mod l4;
 mod matching;
 mod policy;
 mod rate_limit;
+mod re2;
 mod reference;
 pub mod serving;
 mod values;

@@ -101,6 +101,19 @@ spec:
     route: [{destination: {host: alias}}]
   - match: [{uri: {prefix: /loop}}]
     route: [{destination: {host: loop}}]
+  - match: [{uri: {regex: '/a/[\w-.]+'}}, {uri: {regex: '/c/\Qa.b\E'}}, {headers: {x-template: {regex: '/u/{id}'}}}]
+    directResponse: {status: 202}
+  - match: [{uri: {prefix: /quoted}}]
+    rewrite: {uriRegexRewrite: {match: '^/quoted\Q.\E([\w-.]+)', rewrite: '/\1'}}
+    route: [{destination: {host: app}}]
+  - match: [{queryParams: {q: {exact: a%20b}}}, {queryParams: {r: {regex: 'a\+b'}}}]
+    directResponse: {status: 202}
+  - match: [{uri: {prefix: /no-host}}]
+    route: [{destination: {host: mistyped}}]
+  - match: [{uri: {prefix: /no-subset}}]
+    route: [{destination: {host: app, subset: mistyped}}]
+  - match: [{uri: {prefix: /no-port}}]
+    route: [{destination: {host: ports, port: {number: 81}}}]
 ---
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
@@ -127,6 +140,8 @@ spec:
   - matches: [{path: {value: /permanent}}]
     sessionPersistence: {absoluteTimeout: 1h, cookie: {name: basket, lifetimeType: Permanent}}
     backendRefs: [{name: cart, port: 80}]
+  - matches: [{queryParams: [{name: q, value: a b}]}, {path: {type: RegularExpression, value: '/a/[\w-.]+'}}]
+    backendRefs: [{name: mistyped, port: 80}]
   - sessionPersistence: {type: Header, header: {name: x-basket}}
     backendRefs: [{name: cart, port: 80}]
 ---

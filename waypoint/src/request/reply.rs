@@ -127,6 +127,7 @@ impl Reply {
     pub fn refused(reason: Reason<'_>) -> Self {
         let flag = match reason {
             Reason::NoRoute => Flag::NoRoute,
+            Reason::NoCluster(_) => Flag::NoCluster,
             Reason::NoHost => Flag::DownstreamProtocolError,
             Reason::Fault(_) => Flag::FaultInjected,
             _ => Flag::None,
@@ -216,6 +217,7 @@ fn brief(flag: Flag) -> &'static str {
     match flag {
         Flag::None => "",
         Flag::NoRoute => "no route",
+        Flag::NoCluster => "no cluster",
         Flag::NoHealthyUpstream => "no healthy upstream",
         Flag::UpstreamConnectionFailure => "upstream connection failure",
         Flag::UpstreamConnectionTermination => "upstream connection termination",

@@ -3,12 +3,14 @@
 //!
 //! In: what a route says; a request. Out: whether all of it holds. Several header lines of one name count as one value,
 //! joined by commas (RFC 9110 §5.2). Of a parameter that is repeated the first counts; names and values are compared
-//! decoded. What is called a header may be a claim of the request's token: a text, or a list of which one text counts.
+//! decoded for an HTTPRoute, and as sent for a VirtualService. What is called a header may be a claim of the request's
+//! token: a text, or a list of which one text counts.
 
 use std::cmp::Reverse;
 
 use http::Method;
 use http::header::{self, HeaderName, HeaderValue};
+use proto::waypoint::Dialect;
 use proto::waypoint::value_match::Value as Wire;
 
 use super::{PseudoHeader, Request};
@@ -26,6 +28,7 @@ pub(super) struct Conditions {
     /// None of these may hold.
     without: Box<[(Named, Value)]>,
     query: Box<[(Box<str>, Value)]>,
+    dialect: Dialect,
 }
 
 /// By how much conditions go before others: greater first.
@@ -58,7 +61,7 @@ pub(super) struct Compiled {
 }
 
 impl Conditions {
-    pub(super) fn compile(wire: &proto::waypoint::HttpMatch) -> Compiled {
+    pub(super) fn compile(wire: &proto::waypoint::HttpMatch, dialect: Dialect) -> Compiled {
         let mut problems = Vec::new();
         let mut possible = true;
         let method = match wire.method.as_str() {
@@ -117,6 +120,7 @@ impl Conditions {
             headers: headers.into(),
             without: without.into(),
             query: query.into(),
+            dialect,
         };
         Compiled {
             conditions: possible.then_some(conditions),
@@ -143,7 +147,7 @@ impl Conditions {
             && self
                 .query
                 .iter()
-                .all(|(name, value)| value.is_parameter(name, request.query))
+                .all(|(name, value)| value.is_parameter(name, request.query, self.dialect))
     }
 }
 
@@ -229,16 +233,21 @@ impl Value {
         }
     }
 
-    fn is_parameter(&self, name: &str, query: Option<&str>) -> bool {
+    fn is_parameter(&self, name: &str, query: Option<&str>, dialect: Dialect) -> bool {
         let parameters = query.unwrap_or_default().split('&');
         let mut named = parameters.filter_map(|parameter| {
             let (given, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            decoded(given).eq(name.bytes()).then_some(value)
+            let is_named = match dialect {
+                Dialect::GatewayApi => decoded(given).eq(name.bytes()),
+                Dialect::Istio => given == name,
+            };
+            is_named.then_some(value)
         });
         let Some(value) = named.next() else {
             return false;
         };
         match self {
+            _ if dialect == Dialect::Istio => self.is(value.as_bytes()),
             Self::Exact(expected) => decoded(value).eq(expected.bytes()),
             Self::Pattern(_) if value.contains(['%', '+']) => {
                 self.is(&decoded(value).collect::<Vec<_>>())
@@ -298,7 +307,7 @@ mod tests {
         };
         let mut asked = Asked::new("");
         asked.claims = claims.and_then(|claims| claims.as_object().cloned());
-        let compiled = Conditions::compile(&wire);
+        let compiled = Conditions::compile(&wire, Dialect::Istio);
         assert_eq!(
             compiled.conditions.is_none(),
             compiled.problem.is_some(),

@@ -100,7 +100,7 @@ impl HttpTable {
             (None, Some(path)) => http_place(path, problems),
             (None, None) => Place::Any,
         };
-        let compiled = Conditions::compile(wire);
+        let compiled = Conditions::compile(wire, dialect);
         problems.extend(compiled.problem);
         if let Some(conditions) = compiled.conditions {
             let rule = self.rules.len();

@@ -17,6 +17,9 @@ pub enum Reason<'t> {
     /// The reference drawn leads nowhere, for this reason.
     #[error("the route's backend is invalid: {0}")]
     InvalidBackend(&'t str),
+    /// A VirtualService's destination could not be resolved, for this reason.
+    #[error("the route's destination cannot be resolved: {0}")]
+    NoCluster(&'t str),
     /// The rule has no backend, or none of any weight.
     #[error("the route's rule has no backend")]
     NoBackend,
@@ -39,6 +42,7 @@ impl Reason<'_> {
     pub fn status(self) -> StatusCode {
         match self {
             Self::NoRoute => StatusCode::NOT_FOUND,
+            Self::NoCluster(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Origin => StatusCode::FORBIDDEN,
             Self::NoHost => StatusCode::BAD_REQUEST,
             Self::InvalidRule(_) | Self::InvalidBackend(_) | Self::NoBackend | Self::BadRewrite => {
@@ -60,9 +64,11 @@ impl Reason<'_> {
             Self::NoRoute => UNIMPLEMENTED,
             Self::Origin => PERMISSION_DENIED,
             Self::NoHost => INTERNAL,
-            Self::InvalidRule(_) | Self::InvalidBackend(_) | Self::NoBackend | Self::BadRewrite => {
-                UNAVAILABLE
-            }
+            Self::InvalidRule(_)
+            | Self::InvalidBackend(_)
+            | Self::NoBackend
+            | Self::BadRewrite
+            | Self::NoCluster(_) => UNAVAILABLE,
         })
     }
 
@@ -72,6 +78,7 @@ impl Reason<'_> {
             Self::NoRoute => "NR",
             Self::InvalidRule(_) => "invalid_rule",
             Self::InvalidBackend(_) => "invalid_backend",
+            Self::NoCluster(_) => "NC",
             Self::NoBackend => "no_backend",
             Self::Origin => "cors_origin",
             Self::NoHost => "DPE",

@@ -65,7 +65,22 @@ struct Actions {
 
 /// Who gets a share of a rule's requests; if nobody, why.
 #[derive(Debug)]
-struct Backend(Result<(Destination, Filters), Box<str>>);
+struct Backend(Result<(Destination, Filters), BadBackend>);
+
+/// Why a backend gets no requests.
+#[derive(Debug)]
+enum BadBackend {
+    /// The control plane could not resolve a VirtualService's destination.
+    Unresolved(Box<str>),
+    Invalid(Box<str>),
+}
+
+impl BadBackend {
+    fn cause(&self) -> &str {
+        let (Self::Unresolved(cause) | Self::Invalid(cause)) = self;
+        cause
+    }
+}
 
 /// A request goes to a backend.
 #[derive(Debug)]
@@ -163,12 +178,15 @@ const NO_PREFIX: &str = "a prefix is to be replaced, and not every match is a pr
 
 impl Backend {
     fn compile(wire: &HttpBackend, dialect: Dialect, by_prefix: bool) -> Self {
-        let text = |error: String| error.into();
+        let text = |error: String| BadBackend::Invalid(error.into());
         let destination = match &wire.target {
             Some(Target::Destination(destination)) => {
                 Destination::compile(destination).map_err(|error| text(error.to_string()))
             }
-            Some(Target::Invalid(why)) if !why.is_empty() => Err(text(why.clone())),
+            Some(Target::Invalid(why)) if !why.is_empty() => Err(match dialect {
+                Dialect::GatewayApi => text(why.clone()),
+                Dialect::Istio => BadBackend::Unresolved(why.as_str().into()),
+            }),
             Some(Target::Invalid(_)) | None => Err(text("it names no target".into())),
         };
         let filters = match Filters::compile(&wire.filters, dialect) {
@@ -229,7 +247,8 @@ impl<'t> Hit<'t> {
         };
         let (destination, filters) = match &backend.0 {
             Ok(backend) => backend,
-            Err(why) => return refuse(Reason::InvalidBackend(why)),
+            Err(BadBackend::Unresolved(why)) => return refuse(Reason::NoCluster(why)),
+            Err(BadBackend::Invalid(why)) => return refuse(Reason::InvalidBackend(why)),
         };
         edits.backend = Some(filters.bind(request));
         if actions.filters.cors.is_none()
@@ -410,7 +429,7 @@ impl Rule {
             .flat_map(|actions| actions.backends.iter());
         let invalid = backends.filter_map(|backend| backend.0.as_ref().err());
         own.into_iter()
-            .chain(invalid.map(|why| &**why))
+            .chain(invalid.map(BadBackend::cause))
             .map(|why| (&self.name, why))
     }
 

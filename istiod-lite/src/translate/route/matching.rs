@@ -4,7 +4,7 @@
 use cluster::kinds::{self, PathMatchType, ValueMatchType};
 use proto::waypoint as wire;
 
-use super::{Faults, values};
+use super::{Faults, re2, values};
 
 /// Matches of one rule, and of a whole route.
 const MAX_MATCHES: usize = 64;
@@ -100,8 +100,8 @@ fn grpc_match(
 }
 
 fn grpc_method(method: &kinds::GRPCMethodMatch) -> Result<wire::GrpcMethodMatch, String> {
-    let service = method.service.clone().unwrap_or_default();
-    let name = method.method.clone().unwrap_or_default();
+    let mut service = method.service.clone().unwrap_or_default();
+    let mut name = method.method.clone().unwrap_or_default();
     if service.is_empty() && name.is_empty() {
         return Err("names neither a service nor a method".to_owned());
     }
@@ -118,13 +118,13 @@ fn grpc_method(method: &kinds::GRPCMethodMatch) -> Result<wire::GrpcMethodMatch,
             && bytes.all(|b| b.is_ascii_alphanumeric() || b == b'_')
     };
     let package = |text: &str| text.strip_prefix('.').unwrap_or(text).split('.').all(word);
-    for (what, text) in [("service", &service), ("method", &name)] {
+    for (what, text) in [("service", &mut service), ("method", &mut name)] {
         let length = text.len();
         if length > MAX_PATH {
             return Err(format!("the {what} has {length} bytes, {MAX_PATH} may be"));
         }
         if regex {
-            values::expression(text)?;
+            *text = re2::translate(text)?;
         } else if !text.is_empty()
             && !(if what == "service" {
                 package(text)
@@ -155,9 +155,7 @@ fn path_match(how: Option<&PathMatchType>, value: &str) -> Result<wire::path_mat
             let shorter = value.strip_suffix('/').filter(|rest| !rest.is_empty());
             Ok(Kind::Prefix(shorter.unwrap_or(value).to_owned()))
         }
-        Some(PathMatchType::RegularExpression) => {
-            values::expression(value).map(|()| Kind::Regex(value.to_owned()))
-        }
+        Some(PathMatchType::RegularExpression) => re2::translate(value).map(Kind::Regex),
         Some(PathMatchType::Unknown(other)) => Err(unknown_type(other)),
     }
 }
@@ -251,10 +249,7 @@ fn value_match(one: &kinds::RouteValueMatch) -> Result<wire::ValueMatch, String>
     use wire::value_match::Value;
     let value = match &one.match_type {
         None | Some(ValueMatchType::Exact) => Value::Exact(one.value.clone()),
-        Some(ValueMatchType::RegularExpression) => {
-            values::expression(&one.value)?;
-            Value::Regex(one.value.clone())
-        }
+        Some(ValueMatchType::RegularExpression) => Value::Regex(re2::translate(&one.value)?),
         Some(ValueMatchType::Unknown(other)) => return Err(unknown_type(other)),
     };
     Ok(wire::ValueMatch {

@@ -3,7 +3,7 @@
 
 use std::{net::Ipv6Addr, num::NonZeroU16, time::Duration};
 
-use regex::bytes::RegexBuilder;
+use regex::bytes::{Regex, RegexBuilder};
 
 use crate::facts::endpoint::is_host;
 
@@ -137,29 +137,44 @@ pub(super) fn matches(pattern: &str, text: &str) -> bool {
 
 /// Whether an expression can be used, as the waypoint will: as a whole, on bytes, with ASCII classes.
 pub(crate) fn expression(text: &str) -> Result<(), String> {
-    let compile = |text: &str| {
-        let compiled = RegexBuilder::new(text)
+    compile(text)
+        .map(drop)
+        .map_err(|error| expression_error(text, &error))
+}
+
+/// Compiles an expression, and checks that it also compiles anchored at both ends.
+pub(super) fn compile(text: &str) -> Result<Regex, regex::Error> {
+    let build = |text: &str| {
+        RegexBuilder::new(text)
             .unicode(false)
             .size_limit(MAX_EXPRESSION_BYTES)
-            .build();
-        compiled.map(drop)
+            .build()
     };
     // By itself first: `a)|(b` would be one between the brackets alone.
-    match compile(text).and_then(|()| compile(&format!(r"\A(?:{text})\z"))) {
-        Ok(()) => Ok(()),
-        Err(regex::Error::CompiledTooBig(_)) => {
-            Err(format!("the expression {text:?} is too large"))
-        }
-        Err(_) => Err(format!("{text:?} is no regular expression")),
+    let compiled = build(text)?;
+    build(&format!(r"\A(?:{text})\z"))?;
+    Ok(compiled)
+}
+
+/// The status message for an expression that does not compile.
+pub(super) fn expression_error(text: &str, error: &regex::Error) -> String {
+    if matches!(error, regex::Error::CompiledTooBig(_)) {
+        return format!("the expression {text:?} is too large");
     }
+    // The last line gives the cause; the lines before it draw the position.
+    let report = error.to_string();
+    let cause = report
+        .lines()
+        .last()
+        .unwrap_or_default()
+        .trim_start_matches("error: ");
+    format!("{text:?} is not a valid regular expression: {cause}")
 }
 
 /// How many groups an expression has that need not match as a whole, the match itself among them.
 pub(super) fn groups(text: &str) -> Result<usize, String> {
-    expression(text)?;
-    let compiled = RegexBuilder::new(text).unicode(false).build();
-    let groups = compiled.map(|compiled| compiled.captures_len());
-    groups.map_err(|_| format!("{text:?} is no regular expression"))
+    let compiled = compile(text).map_err(|error| expression_error(text, &error))?;
+    Ok(compiled.captures_len())
 }
 
 /// Whether a text can stand in place of what an expression with so many groups matches, as the waypoint will read it.

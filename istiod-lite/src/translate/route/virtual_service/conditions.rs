@@ -8,7 +8,7 @@ use regex::escape;
 use wire::{path_match::Kind, value_match::Value};
 
 use super::{
-    super::{Faults, values},
+    super::{Faults, re2, values},
     MAX_MATCHES, Scoped, in_mesh, port,
 };
 
@@ -109,7 +109,9 @@ fn condition(
         Ok(How::Exact(text)) => text == "http",
         Ok(How::Start(text)) => "http".starts_with(text),
         Ok(How::Any) => true,
-        Ok(How::Pattern(pattern)) => values::matches(pattern, "http"),
+        Ok(How::Pattern(pattern)) => {
+            re2::translate(pattern).is_ok_and(|pattern| values::matches(&pattern, "http"))
+        }
         Err(_) => false,
     });
     if let Some(Ok(How::Exact(uri) | How::Start(uri))) = one.uri.as_ref().map(text)
@@ -125,7 +127,7 @@ fn condition(
     if !one.source_labels.is_empty() {
         notes.add(
             format!("{at}.sourceLabels"),
-            "is not known to waypoints: the condition is left out",
+            "is not supported at a waypoint, so this match entry never applies",
         );
         return None;
     }
@@ -181,10 +183,7 @@ fn path(how: How<'_>, any_case: bool) -> Result<Option<Kind>, String> {
         How::Start(text) if any_case => Kind::Regex(format!("(?i:{}).*", escape(text))),
         How::Start(text) => Kind::Start(text.to_owned()),
         // Case is the expression's own to say, as in Istio.
-        How::Pattern(text) => {
-            values::expression(text)?;
-            Kind::Regex(text.to_owned())
-        }
+        How::Pattern(text) => Kind::Regex(re2::translate(text)?),
     }))
 }
 
@@ -193,10 +192,7 @@ pub(super) fn value(how: How<'_>) -> Result<Value, String> {
         How::Exact(text) => Value::Exact(text.to_owned()),
         How::Start(text) => Value::Regex(format!("(?s:{}.*)", escape(text))),
         How::Any => Value::Regex("(?s:.*)".to_owned()),
-        How::Pattern(text) => {
-            values::expression(text)?;
-            Value::Regex(text.to_owned())
-        }
+        How::Pattern(text) => Value::Regex(re2::translate(text)?),
     })
 }
 

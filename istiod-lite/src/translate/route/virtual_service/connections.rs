@@ -64,7 +64,7 @@ fn connections<'a>(
         }
         // As in Istio, which labels a client has is not known here.
         if one.source_labels {
-            let words = "is not known to waypoints: the condition is left out";
+            let words = "is not supported at a waypoint, so this match entry never applies";
             faults.add(format!("{at}.sourceLabels"), words);
         }
         let port = port(one.port, &at, &mut own);

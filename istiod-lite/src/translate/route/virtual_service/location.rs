@@ -4,7 +4,7 @@
 use cluster::kinds::virtual_service as vs;
 use proto::waypoint::{self as wire, http_filter, path_match, path_rewrite::Kind};
 
-use super::super::{Faults, Filter, values};
+use super::super::{Faults, Filter, re2, values};
 use super::Scoped;
 
 const MAX_URI: usize = 4096;
@@ -159,14 +159,15 @@ fn uri(text: &str, at: &str, own: &mut Faults) -> String {
 }
 
 fn by_regex(given: &vs::RegexRewrite, at: &str, own: &mut Faults) -> Kind {
-    match values::groups(&given.r#match).map(|groups| values::substitution(&given.rewrite, groups))
-    {
+    let pattern = re2::translate(&given.r#match);
+    let groups = pattern.clone().and_then(|pattern| values::groups(&pattern));
+    match groups.map(|groups| values::substitution(&given.rewrite, groups)) {
         Ok(Ok(())) => {}
         Ok(Err(words)) => own.add(format!("{at}.rewrite"), words),
         Err(words) => own.add(format!("{at}.match"), words),
     }
     Kind::Regex(wire::RegexRewrite {
-        pattern: given.r#match.clone(),
+        pattern: pattern.unwrap_or_else(|_| given.r#match.clone()),
         substitution: given.rewrite.clone(),
     })
 }
