@@ -320,7 +320,7 @@ fn decide(
     {
         return through_waypoint(store, connection, waypoint, meant.cloned(), rng);
     }
-    let Some(upstream) = upstream(store, connection, rng)? else {
+    let Some(upstream) = upstream(store, connection, meant, rng)? else {
         return Ok(Route::Passthrough {
             destination: connection.destination,
         });
@@ -342,12 +342,17 @@ fn decide(
 fn upstream(
     store: &Store,
     connection: &Outbound<'_>,
+    meant: Option<&Arc<Service>>,
     rng: &mut impl Rng,
 ) -> Result<Option<Upstream>, Refusal> {
     let source = connection.source;
     let (ip, port) = (connection.destination.ip(), connection.destination.port());
-    let client = Some(&*source.namespace);
-    if let Some(service) = store.service_by_vip(&source.network, ip, client) {
+    let service = if *source.network == *connection.network {
+        meant
+    } else {
+        store.service_by_vip(&source.network, ip, Some(&source.namespace))
+    };
+    if let Some(service) = service {
         if service.load_balancer.mode == Mode::Passthrough {
             return Ok(None);
         }
