@@ -341,7 +341,7 @@ fn a_mistake_in_a_request_authentication_admits_nobody_new() {
     check(Kind::RequestAuthentication, 6);
 }
 
-/// Checks that each invalid form is reported, and admits nobody whom the intended spec denies. A form is the intended
+/// Checks that each invalid form is reported, and admits no caller that the intended spec denies. A form is the intended
 /// spec with some keys replaced.
 fn check_forms(kind: Kind, intended: &Value, forms: &[Value]) {
     let read = |spec: &Value| {

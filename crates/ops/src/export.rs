@@ -33,7 +33,7 @@ const BATCH: usize = 512;
 /// How long they are gathered.
 const GATHER: Duration = Duration::from_millis(500);
 /// How long a destination may take for a batch.
-const PATIENCE: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a destination is remembered that is told nothing.
 const IDLE: Duration = Duration::from_secs(300);
 /// How often a batch is sent at most.
@@ -232,9 +232,9 @@ async fn send<T: Clone + Sync>(
 ) -> (usize, String) {
     let mut attempt = 1;
     loop {
-        let response = timeout(PATIENCE, way.deliver(batch.to_vec())).await;
+        let response = timeout(EXPORT_TIMEOUT, way.deliver(batch.to_vec())).await;
         let response = response.unwrap_or_else(|_| Response::Retry {
-            error: format!("no answer within {PATIENCE:?}"),
+            error: format!("no answer within {EXPORT_TIMEOUT:?}"),
             delay: Duration::ZERO,
         });
         match response {
@@ -359,7 +359,7 @@ mod tests {
         assert_eq!(*world.got.lock(), [("a", vec![1])]);
         assert_eq!(world.dropped("collector"), 1);
         assert!(world.dropped("queue") > 0);
-        sleep(PATIENCE * (ATTEMPTS + 1)).await;
+        sleep(EXPORT_TIMEOUT * (ATTEMPTS + 1)).await;
         assert!(world.dropped("collector") > 1, "it was given up");
     }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `CA_ROOT_CA` as a file: when it changes, the mesh's roots do, and every certificate of this proxy is fetched anew.
+//! Watches the `CA_ROOT_CA` file, and renews every certificate of this proxy when it changes.
 //!
 //! Roots come with certificates, so that who waits for their half-life trusts the old ones for hours. What the file says
 //! is not looked at here: connections to the CA read it themselves.
@@ -20,7 +20,7 @@ pub async fn follow(path: PathBuf, certificates: Certificates) {
     let spread = certificates.spread(SPREAD);
     loop {
         file.changed().await;
-        info!(path = %path.display(), within = ?spread, "roots changed: fetching every certificate anew");
+        info!(path = %path.display(), within = ?spread, "roots changed: renewing every certificate");
         certificates.renew_all(spread);
     }
 }

@@ -97,7 +97,7 @@ pub enum Bypass {
 }
 
 impl Bypass {
-    /// Reads the annotation, or else the label, of a Pod, Service or Namespace. What is no boolean closes: whoever wrote it wanted something.
+    /// Reads the annotation, or else the label, of a Pod, Service or Namespace. Any value other than false requires the waypoint.
     pub fn read(meta: &ObjectMeta) -> Option<Self> {
         let key = wellknown::REQUIRE_WAYPOINT;
         let value = annotation(meta, key).or_else(|| super::label(meta, key))?;
