@@ -24,7 +24,7 @@ use crate::watch::{Changes, Place, Watcher, Woken, judge, pause};
 pub(crate) const MAX_FILE_BYTES: u64 = 64 << 20;
 const MAX_STATUS_BYTES: u64 = 1 << 20;
 /// Directories nested deeper are not read.
-const MAX_DEPTH: usize = 16;
+pub(crate) const MAX_DEPTH: usize = 16;
 
 /// Changes that follow each other this closely come in one batch …
 const QUIET: Duration = Duration::from_millis(5);
@@ -35,8 +35,8 @@ const POLL: Duration = Duration::from_secs(1);
 
 /// A watched directory. Use it through the [`Source`] that `open` gives.
 ///
-/// - Files named `*.yaml`, `*.yml` and `*.json` are read, in subdirectories too; other files and names that begin
-///   with a dot are not, except for `.status`, which holds what [`StatusWriter`](crate::StatusWriter)s say.
+/// - Files named `*.yaml`, `*.yml` and `*.json`, in any letter case, are read, in subdirectories too; other files and
+///   names that begin with a dot are not, except for `.status`, which holds what [`StatusWriter`](crate::StatusWriter)s say.
 /// - YAML files may hold several documents; lists (`List`, `PodList`) stand for their items.
 /// - An object that no file defines any more is deleted. Of two definitions the one known first stays in force.
 /// - What is broken keeps its last good state, and is listed in the batches' problems until it is mended.

@@ -16,6 +16,7 @@
 //!
 //! The crate knows nothing of the mesh: which labels matter and what a policy means is for those who read the events.
 
+pub mod documents;
 pub mod kinds;
 pub mod object;
 pub mod problem;
@@ -23,6 +24,7 @@ pub mod source;
 
 mod decode;
 mod embedded;
+mod encoding;
 mod manifests;
 mod packed;
 mod parse;
@@ -42,6 +44,7 @@ mod format_v1;
 
 pub use api::{Api, Client, Connection, ConnectionError, Follow, RequestError};
 pub use directory::Directory;
+pub use documents::{Document, Documents};
 pub use embedded::check_yaml;
 pub use k8s_openapi;
 pub use object::{Kind, Object, ObjectKey};

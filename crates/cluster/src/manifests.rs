@@ -24,7 +24,8 @@ use crate::packed::{Fingerprint, Packed};
 use crate::problem::{self, Problem, Severity};
 use crate::source::{Batch, Events};
 
-use file::{Definition, File, place, text};
+use crate::encoding::text;
+use file::{Definition, File, place};
 use saved::Precedence;
 pub(crate) use saved::Saved;
 

@@ -8,6 +8,8 @@ mod defects;
 mod names;
 mod repair;
 
+use serde::de::IgnoredAny;
+
 use crate::decode::DecodeError;
 use crate::kinds::{Defect, Loss, known};
 use crate::object::{Kind, Object, ObjectKey, with_type};
@@ -89,10 +91,7 @@ pub(crate) struct Document<'t> {
 /// it stands. Thus a syntax error ends with its document. The marker's line belongs to the document that it begins.
 pub(crate) fn documents(text: &str, format: Format) -> Vec<Document<'_>> {
     if format == Format::Json {
-        return vec![Document {
-            lines_before: 0,
-            text,
-        }];
+        return json_values(text);
     }
     let mut documents = Vec::new();
     let mut begin = |start: usize, end: usize, lines_before: u32| {
@@ -124,6 +123,25 @@ pub(crate) fn documents(text: &str, format: Format) -> Vec<Document<'_>> {
         begin(start, text.len(), lines_before);
     }
     documents
+}
+
+/// Cuts a stream of JSON values. All that follows the last valid value is one more document.
+fn json_values(mut rest: &str) -> Vec<Document<'_>> {
+    let (mut documents, mut lines_before) = (Vec::new(), 0_u32);
+    loop {
+        let mut values = serde_json::Deserializer::from_str(rest).into_iter::<IgnoredAny>();
+        let next = match values.next() {
+            Some(Ok(_)) => rest[values.byte_offset()..].trim_start_matches([' ', '\t', '\r', '\n']),
+            _ => "",
+        };
+        let text = &rest[..rest.len() - next.len()];
+        documents.push(Document { lines_before, text });
+        if next.is_empty() {
+            return documents;
+        }
+        let lines = u32::try_from(text.matches('\n').count()).unwrap_or(u32::MAX);
+        (rest, lines_before) = (next, lines_before.saturating_add(lines));
+    }
 }
 
 fn is_marker(line: &str, marker: &str) -> bool {
@@ -465,7 +483,7 @@ fn type_of<'n>(node: &'n Node<'_>, inherited: Inherited<'n>) -> Result<(&'n str,
 }
 
 /// The items if this is a list: `List`, or a known kind's name with `List` behind.
-fn list_items<'n, 'i>(node: &'n Node<'i>, kind: &str) -> Option<&'n [Node<'i>]> {
+pub(crate) fn list_items<'n, 'i>(node: &'n Node<'i>, kind: &str) -> Option<&'n [Node<'i>]> {
     let item_kind = kind.strip_suffix("List")?;
     if !item_kind.is_empty() && !known::is_name(item_kind) {
         return None;

@@ -16,7 +16,9 @@ use std::time::Instant;
 use inotify::{EventMask, Inotify, WatchDescriptor, WatchMask, Watches};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use crate::encoding;
 use crate::overlay::STATUS_DIRECTORY;
+use crate::parse::Format;
 
 /// Where to look again. Paths are relative to the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,11 +59,11 @@ pub(crate) fn judge(path: &Path, is_directory: bool) -> Place {
         return Place::Ignored;
     };
     let hidden = name.starts_with('.') && path != Path::new(STATUS_DIRECTORY);
-    match path.extension().and_then(OsStr::to_str) {
+    match encoding::named_format(path) {
         _ if hidden => Place::Ignored,
         _ if is_directory => Place::Directory,
-        Some("json") => Place::File,
-        Some("yaml" | "yml") if !path.starts_with(STATUS_DIRECTORY) => Place::File,
+        Some(Format::Json) => Place::File,
+        Some(Format::Yaml) if !path.starts_with(STATUS_DIRECTORY) => Place::File,
         _ => Place::Ignored,
     }
 }

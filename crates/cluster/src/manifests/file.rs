@@ -9,6 +9,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh64::xxh64;
 
 use super::Contents;
+use crate::encoding;
 use crate::object::{Kind, ObjectKey};
 use crate::packed::Packed;
 use crate::parse::{self, Exposure, Finding, Format, Item};
@@ -112,8 +113,8 @@ impl File {
                 left_out: 0,
             },
         };
-        let kept = match contents.and_then(text) {
-            Ok(text) => reading.take(&text, format(path)),
+        let kept = match contents.and_then(encoding::text) {
+            Ok(text) => reading.take(&text, encoding::format(path, &text)),
             Err(reason) => {
                 reading
                     .report
@@ -374,20 +375,5 @@ pub(super) fn place(path: &Path, line: Option<u32>) -> String {
     match line {
         Some(line) => format!("{}:{line}", path.display()),
         None => path.display().to_string(),
-    }
-}
-
-pub(super) fn text(bytes: Vec<u8>) -> Result<String, String> {
-    String::from_utf8(bytes).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("not valid UTF-8 in line {line}")
-    })
-}
-
-fn format(path: &Path) -> Format {
-    match path.extension().and_then(std::ffi::OsStr::to_str) {
-        Some("json") => Format::Json,
-        _ => Format::Yaml,
     }
 }

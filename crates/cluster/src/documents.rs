@@ -1,0 +1,377 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Reads manifests once, for commands: files and folders in, objects of any kind with their locations out.
+//!
+//! It reads the same files in the same way as a watched [`Directory`](crate::Directory).
+
+use std::collections::HashMap;
+use std::fs;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use crate::decode::{decode, field_path};
+use crate::directory::{MAX_DEPTH, MAX_FILE_BYTES};
+use crate::encoding;
+use crate::object::Object;
+use crate::parse::{self, Format, Item};
+use crate::problem::{Problem, Severity};
+use crate::tree::{self, Node, Step};
+
+/// One object as it was written.
+#[derive(Clone, Debug)]
+pub struct Document {
+    /// Empty for an object that came from no file.
+    pub file: PathBuf,
+    pub value: Value,
+    /// The line of each field, as in `spec.rules[0]`. The empty path is the object itself.
+    lines: HashMap<String, u32>,
+}
+
+impl From<Value> for Document {
+    fn from(value: Value) -> Self {
+        Self {
+            file: PathBuf::new(),
+            value,
+            lines: HashMap::new(),
+        }
+    }
+}
+
+impl Document {
+    /// The text at a JSON pointer such as `/metadata/name`; empty if there is none.
+    pub fn text(&self, pointer: &str) -> &str {
+        let value = self.value.pointer(pointer);
+        value.and_then(Value::as_str).unwrap_or_default()
+    }
+
+    pub fn kind(&self) -> &str {
+        self.text("/kind")
+    }
+
+    /// The API group, empty for the core one.
+    pub fn group(&self) -> &str {
+        self.text("/apiVersion")
+            .rsplit_once('/')
+            .unwrap_or_default()
+            .0
+    }
+
+    pub fn name(&self) -> &str {
+        self.text("/metadata/name")
+    }
+
+    /// Empty if the object names none.
+    pub fn namespace(&self) -> &str {
+        self.text("/metadata/namespace")
+    }
+
+    /// The line of a field such as `spec.rules[0].from`, or else of the nearest field around it.
+    pub fn line(&self, mut field: &str) -> Option<u32> {
+        loop {
+            match self.lines.get(field) {
+                None if !field.is_empty() => field = &field[..field.rfind(['.', '[']).unwrap_or(0)],
+                line => return line.copied(),
+            }
+        }
+    }
+
+    /// The typed object, if its kind is read and it is valid, and what a source reports of it.
+    pub fn object(&self) -> (Option<Object>, Vec<Problem>) {
+        let (mut typed, mut problems) = (None, Vec::new());
+        for item in parse::parse(&self.value.to_string(), Format::Json) {
+            match item {
+                Item::Object { object, .. } => typed = Some(object),
+                Item::Finding(finding) => problems.push(Problem {
+                    severity: finding.severity,
+                    file: self.file.clone(),
+                    line: self.line(finding.field.as_deref().unwrap_or_default()),
+                    object: finding.object,
+                    field: finding.field,
+                    reason: finding.reason,
+                }),
+            }
+        }
+        (typed, problems)
+    }
+}
+
+/// What was read, in order, and what could not be.
+#[derive(Debug, Default)]
+pub struct Documents {
+    pub objects: Vec<Document>,
+    pub problems: Vec<Problem>,
+}
+
+impl Documents {
+    /// Reads files of any name, the manifests in folders and their subfolders, and standard input for `-`.
+    pub fn read(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Self {
+        let mut documents = Self::default();
+        for path in paths {
+            match path.as_ref() {
+                path if path == Path::new("-") => documents.add_stream(path, Ok(io::stdin())),
+                path if path.is_dir() => documents.add_folder(path, 0),
+                path => documents.add_stream(path, fs::File::open(path)),
+            }
+        }
+        documents
+    }
+
+    /// Reads the contents of one file.
+    pub fn parse(file: impl AsRef<Path>, contents: &[u8]) -> Self {
+        let mut documents = Self::default();
+        documents.add_stream(file.as_ref(), Ok(contents));
+        documents
+    }
+
+    fn add_folder(&mut self, folder: &Path, depth: usize) {
+        if depth > MAX_DEPTH {
+            let reason = format!("not read: more than {MAX_DEPTH} directories deep");
+            return self.refuse(folder, None, reason);
+        }
+        let listed = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let mut entries = match listed {
+            Ok(entries) => entries,
+            Err(error) => return self.refuse(folder, None, error.to_string()),
+        };
+        entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+        entries.sort_by_key(fs::DirEntry::file_name);
+        for entry in entries {
+            let path = entry.path();
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                self.add_folder(&path, depth + 1);
+            } else if encoding::named_format(&path).is_none() {
+                // Not a manifest.
+            } else if fs::metadata(&path).is_ok_and(|file| !file.is_file()) {
+                self.refuse(&path, None, "not a regular file".to_owned());
+            } else {
+                self.add_stream(&path, fs::File::open(&path));
+            }
+        }
+    }
+
+    fn add_stream(&mut self, file: &Path, stream: io::Result<impl io::Read>) {
+        let mut bytes = Vec::new();
+        let read = stream.and_then(|from| from.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+        let text = match read {
+            Err(error) => Err(error.to_string()),
+            Ok(length) if length as u64 > MAX_FILE_BYTES => {
+                Err(format!("larger than {} MiB", MAX_FILE_BYTES >> 20))
+            }
+            Ok(_) => encoding::text(bytes),
+        };
+        match text {
+            Ok(text) => self.add_text(file, &text),
+            Err(reason) => self.refuse(file, None, reason),
+        }
+    }
+
+    fn add_text(&mut self, file: &Path, text: &str) {
+        let format = encoding::format(file, text);
+        let mut budget = tree::MAX_COPIED_BYTES;
+        for part in parse::documents(text, format) {
+            // JSON is also YAML, whose parser knows the lines.
+            let read = match (format, tree::from_yaml(part.text, &mut budget)) {
+                (Format::Yaml, yaml) => {
+                    yaml.and_then(|read| read.over_budget.map_or(Ok(read.nodes), Err))
+                }
+                (Format::Json, yaml) => tree::from_json(part.text)
+                    .map(|node| yaml.map_or(vec![node], |read| read.nodes)),
+            };
+            match read {
+                Ok(nodes) => {
+                    for node in nodes.iter().filter(|node| !node.is_null()) {
+                        self.add_node(file, part.lines_before, node, None);
+                    }
+                }
+                Err(error) => {
+                    let line = error.line.map(|line| line + part.lines_before);
+                    self.refuse(file, line, error.reason);
+                }
+            }
+        }
+    }
+
+    /// `of_list` is the version and kind that the items of a typed list may leave out.
+    fn add_node(&mut self, file: &Path, offset: u32, node: &Node<'_>, of_list: Option<[&str; 2]>) {
+        let line = (node.line > 0).then_some(node.line + offset);
+        let [version, kind] = ["apiVersion", "kind"].map(|key| node.field(key)?.text());
+        let Some([version, kind]) = version.zip(kind).map(Into::into).or(of_list) else {
+            let reason = "expected an object with apiVersion, kind and metadata";
+            return self.refuse(file, line, reason.to_owned());
+        };
+        if let Some(items) = parse::list_items(node, kind) {
+            let of_items = kind.strip_suffix("List").filter(|kind| !kind.is_empty());
+            for item in items {
+                self.add_node(file, offset, item, of_items.map(|kind| [version, kind]));
+            }
+            return;
+        }
+        let mut fields: serde_json::Map<_, _> = match decode(node) {
+            Ok(fields) => fields,
+            Err(error) => return self.refuse(file, line, error.reason),
+        };
+        fields.insert("apiVersion".to_owned(), version.into());
+        fields.insert("kind".to_owned(), kind.into());
+        let mut lines = HashMap::new();
+        add_lines(node, offset, &mut Vec::new(), &mut lines);
+        self.objects.push(Document {
+            file: file.to_owned(),
+            value: fields.into(),
+            lines,
+        });
+    }
+
+    fn refuse(&mut self, file: &Path, line: Option<u32>, reason: String) {
+        self.problems.push(Problem {
+            severity: Severity::Error,
+            file: file.to_owned(),
+            line,
+            object: None,
+            field: None,
+            reason,
+        });
+    }
+}
+
+fn add_lines(node: &Node<'_>, offset: u32, path: &mut Vec<Step>, lines: &mut HashMap<String, u32>) {
+    if node.line == 0 {
+        return;
+    }
+    lines.insert(field_path(path), node.line + offset);
+    let children: Vec<_> = match &node.value {
+        tree::Value::Mapping(entries) => entries
+            .iter()
+            .map(|(key, child)| (Step::Field(key.to_string()), child))
+            .collect(),
+        tree::Value::Sequence(items) => (0..).map(Step::Index).zip(items).collect(),
+        _ => return,
+    };
+    for (step, child) in children {
+        path.push(step);
+        add_lines(child, offset, path, lines);
+        path.pop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: &str = "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: a\n";
+    const B: &str = r#"{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "b"}}"#;
+
+    fn names(documents: &Documents) -> Vec<&str> {
+        documents.objects.iter().map(Document::name).collect()
+    }
+
+    fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        let units = [0xfeff].into_iter().chain(text.encode_utf16());
+        units.flat_map(unit).collect()
+    }
+
+    #[tokio::test]
+    async fn commands_and_the_directory_source_read_every_form_that_kubectl_reads() {
+        let yaml = format!("{A}---\n{B}\n");
+        let json_a = B.replace("\"b\"", "\"a\"");
+        let list = format!(r#"{{"apiVersion": "v1", "kind": "List", "items": [{json_a}, {B}]}}"#);
+        let forms: [(&str, Vec<u8>); 11] = [
+            ("crlf.yaml", yaml.replace('\n', "\r\n").into()),
+            ("little.yaml", utf16(&yaml, u16::to_le_bytes)),
+            ("big.yml", utf16(&yaml, u16::to_be_bytes)),
+            ("joined.yaml", format!("\u{feff}{A}---\n\u{feff}{B}").into()),
+            (
+                "empty.yaml",
+                format!("---\n---\n# none\n---\n{yaml}---\n").into(),
+            ),
+            ("UPPER.YAML", yaml.clone().into()),
+            ("yaml.json", yaml.clone().into()),
+            ("mark.JSON", format!("\u{feff}{list}").into()),
+            ("stream.json", format!("{json_a}\n{B}\n").into()),
+            ("stream.yaml", format!("{json_a}{B}").into()),
+            ("flow.yaml", format!("{json_a}\n---\n{B}").into()),
+        ];
+        for (name, contents) in forms {
+            let folder = tempfile::tempdir().unwrap();
+            fs::create_dir(folder.path().join("sub")).unwrap();
+            fs::write(folder.path().join("sub").join(name), contents).unwrap();
+            for editor_file in [
+                ".x.yaml.swp",
+                "x.yaml~",
+                "#x.yaml#",
+                ".#x.yaml",
+                "README.md",
+            ] {
+                fs::write(folder.path().join(editor_file), b"\xff{").unwrap();
+            }
+            let read = Documents::read([folder.path()]);
+            assert_eq!(
+                (names(&read), &*read.problems),
+                (vec!["a", "b"], &[][..]),
+                "{name}"
+            );
+            let batch = crate::Directory::open(folder.path()).unwrap().next().await;
+            assert_eq!(
+                (batch.events.into_iter().count(), batch.problems),
+                (2, vec![]),
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_broken_document_is_reported_with_its_line_and_the_others_are_read() {
+        let cases = [
+            (
+                "x.yaml",
+                format!("{A}---\n[\n---\n{B}").into_bytes(),
+                2,
+                "x.yaml:6: not valid YAML",
+            ),
+            (
+                "x.yaml",
+                format!("{A}---\nname: b\n").into(),
+                1,
+                "x.yaml:6: expected an object",
+            ),
+            (
+                "x.json",
+                format!("{B}\n\n{{\"a\":\n,}}").into(),
+                1,
+                "x.json:4: not valid JSON",
+            ),
+            (
+                "x.yaml",
+                b"\xff\xfea\0\n\0b".into(),
+                0,
+                "x.yaml: not valid UTF-16 in line 2",
+            ),
+        ];
+        for (name, contents, objects, expected) in cases {
+            let read = Documents::parse(name, &contents);
+            let problems: Vec<_> = read.problems.iter().map(Problem::to_string).collect();
+            assert_eq!(
+                (read.objects.len(), problems.len()),
+                (objects, 1),
+                "{expected}"
+            );
+            assert!(problems[0].starts_with(expected), "{problems:?}");
+        }
+    }
+
+    #[test]
+    fn a_field_has_its_line_and_a_missing_one_that_of_its_parent() {
+        let service = "apiVersion: v1\nkind: Service\nmetadata: {name: s}\nspec:\n  ports:\n  - port: 1\n  - port: x\n";
+        let read = Documents::parse("x.yaml", format!("{A}---\n{service}").as_bytes());
+        let service = &read.objects[1];
+        assert_eq!(service.line(""), Some(6));
+        assert_eq!(service.line("spec.ports[0].name"), Some(11));
+        let (object, problems) = service.object();
+        assert_eq!(object, None);
+        let problem = problems[0].to_string();
+        assert!(
+            problem.starts_with("x.yaml:12: Service default/s: spec.ports[1].port"),
+            "{problem}"
+        );
+    }
+}
