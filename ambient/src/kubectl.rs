@@ -53,6 +53,26 @@ impl Cluster {
         self.json(&["get", "--raw", path, LIMIT], None)
     }
 
+    /// The objects that `kubectl get` lists with these arguments; none if the cluster does not have the kind.
+    pub(crate) fn list(&self, arguments: &[&str]) -> Result<Vec<Value>, Error> {
+        match self.json(
+            &[&["get"], arguments, &["--output=json", LIMIT]].concat(),
+            None,
+        ) {
+            Ok(mut list) => Ok(serde_json::from_value(list["items"].take()).unwrap_or_default()),
+            Err(error) if error.cause.contains("doesn't have a resource type") => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// As [`Self::list`], the names alone.
+    pub(crate) fn names(&self, arguments: &[&str]) -> Result<Vec<String>, Error> {
+        let names = "--output=jsonpath={.items[*].metadata.name}";
+        let names = self.run(&[&["get"], arguments, &[names, LIMIT]].concat(), None)?;
+        let names = String::from_utf8_lossy(&names);
+        Ok(names.split_whitespace().map(str::to_owned).collect())
+    }
+
     /// The namespace that is meant where none is said.
     pub(crate) fn namespace(&self) -> Result<String, Error> {
         let template = "--output=jsonpath={.contexts[0].context.namespace}";

@@ -11,6 +11,7 @@ mod admin;
 mod check;
 mod explain;
 mod kubectl;
+mod migrate;
 mod ps;
 mod table;
 mod trial;
@@ -85,6 +86,9 @@ enum Command {
         after_help = "Examples:\n  ambient waypoint apply --namespace shop --enroll-namespace --wait\n  ambient waypoint status --all-namespaces\n  ambient waypoint delete waypoint --namespace shop"
     )]
     Waypoint(waypoint::Action),
+    /// Reports what a move from another mesh would change
+    #[command(subcommand)]
+    Migrate(migrate::Source),
     /// Prints a shell completion script
     #[command(after_help = "Example:\n  source <(ambient completion bash)")]
     Completion { shell: clap_complete::Shell },
@@ -151,6 +155,7 @@ fn main() -> ExitCode {
         },
         Command::Check { asked } => Ok(checked(&asked)),
         Command::Waypoint(action) => waypoint::run(action),
+        Command::Migrate(source) => migrate::run(&source),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "ambient", &mut script);
@@ -238,7 +243,7 @@ fn checked(asked: &Asked) -> (String, ExitCode) {
     let mut findings = Vec::new();
     if ztunnels.of_cluster() {
         let namespace = &ztunnels.system_namespace;
-        for part in check::install::parts(namespace) {
+        for part in check::install::parts(namespace, |part| ztunnels.name_of(part)) {
             findings.extend(part.judge(ztunnels.cluster.get(&part.path)));
         }
         findings.extend(checked_inside(ztunnels));

@@ -2,6 +2,8 @@
 //! Which ztunnels are asked, and their answers: those of a cluster, found and reached through its API server, or those at
 //! addresses that somebody names. The control plane, agents and waypoints are reached in the same way.
 
+use std::sync::OnceLock;
+
 use clap::Args;
 use serde_json::Value;
 
@@ -12,6 +14,8 @@ use crate::ps::{items, text};
 const ADMIN_PORT: u16 = 15000;
 pub(crate) const ISTIOD_ADMIN_PORT: u16 = 8080;
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
+/// The revision of an install beside Istio.
+pub(crate) const SIDE_BY_SIDE_REVISION: &str = "culvert";
 /// As many are asked at once.
 const AT_ONCE: usize = 16;
 
@@ -26,6 +30,11 @@ pub(crate) struct Ztunnels {
     /// Where the mesh's own programs run
     #[arg(long, value_parser = name, default_value = "istio-system")]
     pub(crate) system_namespace: String,
+    /// The revision of the install. Default: culvert if the Deployment istiod-culvert exists, else default
+    #[arg(long, value_parser = name)]
+    revision: Option<String>,
+    #[arg(skip)]
+    is_side_by_side: OnceLock<bool>,
     #[command(flatten)]
     pub(crate) cluster: Cluster,
 }
@@ -40,6 +49,40 @@ impl Ztunnels {
     /// Whether a cluster says which they are.
     pub(crate) fn of_cluster(&self) -> bool {
         self.ztunnel.is_empty()
+    }
+
+    /// None for the default revision.
+    fn revision(&self) -> Option<&str> {
+        let is_side_by_side = || {
+            let namespace = &self.system_namespace;
+            let deployments = format!("/apis/apps/v1/namespaces/{namespace}/deployments");
+            let path = format!("{deployments}/istiod-{SIDE_BY_SIDE_REVISION}");
+            self.cluster.get(&path).is_ok()
+        };
+        match self.revision.as_deref() {
+            Some(revision) => Some(revision).filter(|revision| *revision != "default"),
+            None => (*self.is_side_by_side.get_or_init(is_side_by_side))
+                .then_some(SIDE_BY_SIDE_REVISION),
+        }
+    }
+
+    /// The name that a part of the mesh has in this revision.
+    pub(crate) fn name_of(&self, part: &str) -> String {
+        match self.revision() {
+            Some(revision) => format!("{part}-{revision}"),
+            None => part.to_owned(),
+        }
+    }
+
+    /// Where the API server lists the pods of a part. All revisions' control planes have the same `app` label.
+    fn pods_of(&self, key: &str, part: &str) -> String {
+        let namespace = &self.system_namespace;
+        match self.revision() {
+            Some(revision) if part == "istiod" => {
+                format!("{},istio.io/rev%3D{revision}", list(namespace, (key, part)))
+            }
+            _ => list(namespace, (key, &self.name_of(part))),
+        }
     }
 
     /// What their admin ports answer, in the order of the nodes.
@@ -89,11 +132,8 @@ impl Ztunnels {
 
     /// The mesh's own pods that are not on their way out; of agents and ztunnels those of the node that is asked for.
     pub(crate) fn own_pods(&self) -> Result<OwnPods, Error> {
-        let staying = |label, node| -> Result<Vec<Pod>, Error> {
-            let mut pods = pods(
-                &self.cluster.get(&list(&self.system_namespace, label))?,
-                node,
-            );
+        let staying = |(key, part), node| -> Result<Vec<Pod>, Error> {
+            let mut pods = pods(&self.cluster.get(&self.pods_of(key, part))?, node);
             pods.retain(|pod| !pod.leaves);
             Ok(pods)
         };
@@ -133,7 +173,7 @@ impl Ztunnels {
 
     /// The pods of one of the mesh's own programs.
     fn running(&self, app: &str, node: Option<&str>) -> Result<Vec<Pod>, Error> {
-        let list = list(&self.system_namespace, ("app", app));
+        let list = self.pods_of("app", app);
         let found = self.cluster.get(&list)?;
         let pods = pods(&found, node);
         if pods.is_empty() {

@@ -41,7 +41,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["spiffe", "identity", "cluster", "ops", "proto"],
     ),
     ("redirect", &["cluster", "capture", "ops", "proto"]),
-    ("ambient", &[]),
+    ("ambient", &["cluster", "istiod-lite"]),
     ("proxy-core", &["spiffe", "identity", "ops", "proto"]),
     ("hbone", &["spiffe", "identity", "capture"]),
     ("mesh", &["spiffe", "proto"]),

@@ -17,10 +17,14 @@ pub(crate) struct Part {
     missing: (Level, &'static str),
 }
 
-/// Of a mesh whose programs run in this namespace.
-pub(crate) fn parts(namespace: &str) -> [Part; 4] {
-    let apps =
-        |kind: &str, name: &str| format!("/apis/apps/v1/namespaces/{namespace}/{kind}/{name}");
+/// Of a mesh whose programs run in this namespace, under the names that `name_of` gives them.
+pub(crate) fn parts(namespace: &str, name_of: impl Fn(&str) -> String) -> [Part; 4] {
+    let apps = |kind: &str, name: &str| {
+        format!(
+            "/apis/apps/v1/namespaces/{namespace}/{kind}/{}",
+            name_of(name)
+        )
+    };
     let absent = (Level::Failure, "is not installed");
     [
         Part {
@@ -145,7 +149,7 @@ mod tests {
     use super::*;
 
     fn check(category: &str, answer: Result<Value, &str>, expected: &[(Level, &str)]) {
-        let parts = parts("istio-system");
+        let parts = parts("istio-system", str::to_owned);
         let part = parts.iter().find(|part| part.category == category).unwrap();
         let answer = answer.map_err(|cause| Error {
             asked: part.path.clone(),
@@ -192,7 +196,7 @@ mod tests {
             not_found,
             &[(Level::Failure, "is not installed")],
         );
-        let part = parts("istio-system");
+        let part = parts("istio-system", str::to_owned);
         let refused = format!("can't be seen: {}: forbidden", part[0].path);
         check(
             "control plane",

@@ -87,7 +87,7 @@ fn table(text: &str) -> Result<Vec<(Value, &str)>> {
     rows.collect()
 }
 
-async fn with_definitions() -> Result<Cluster> {
+pub(super) async fn with_definitions() -> Result<Cluster> {
     let cluster = Cluster::start().await?;
     for name in ["istio-system", "shop"] {
         cluster.put(&namespace(name)).await?;

@@ -16,6 +16,7 @@ mod helm;
 mod kinds;
 mod lab;
 mod leader;
+mod migration_report;
 mod node_agent;
 mod objects;
 mod operators;

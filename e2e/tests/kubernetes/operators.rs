@@ -22,7 +22,7 @@ use super::waypoints::gateway;
 const HERE: &str = "--ztunnel=127.0.0.1:15000";
 
 /// The program, built as the tests are.
-fn ambient() -> Result<PathBuf> {
+pub(super) fn ambient() -> Result<PathBuf> {
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
     let folder = binaries::build_only(&["ambient"], &Environment::of_process(), e2e)?;
     Ok(folder.join("ambient"))

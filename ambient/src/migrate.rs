@@ -1,0 +1,126 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `ambient migrate istio`: what would change if a mesh moved from Istio to Culvert, and the steps of the move.
+//!
+//! It reads a cluster or manifest files, and changes nothing.
+
+mod findings;
+mod inventory;
+mod policies;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use cluster::Documents;
+use serde_json::{Value, json};
+
+use self::findings::{Effect, Finding};
+use crate::Output;
+use crate::admin::Error;
+use crate::kubectl::{Cluster, name};
+
+const GUIDE: &str = "docs/migrating-from-istio.md";
+
+/// The headings of the guide's steps.
+const STEPS: &[&str] = &[
+    "Install Culvert beside Istio",
+    "Make Istio's DaemonSets follow node labels",
+    "Move the ztunnel, node by node",
+    "Move the node agent, node by node",
+    "Move the waypoints",
+    "Remove Istio and its webhooks",
+    "Make Culvert the default",
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Source {
+    /// Lists what would stop working or decide differently after a move from Istio, and the steps
+    #[command(
+        after_help = "Examples:\n  ambient migrate istio --context staging\n  ambient migrate istio -f manifests/ --output json\n\nIt changes nothing. The exit status is 1 if there are findings, and 2 if the input could not be read."
+    )]
+    Istio(Istio),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Istio {
+    /// A manifest file or folder to read instead of a cluster, or - for standard input; may be given again
+    #[arg(short, long, value_name = "PATH")]
+    filename: Vec<PathBuf>,
+    /// The namespace of Istio's control plane
+    #[arg(long, value_parser = name, default_value = "istio-system")]
+    system_namespace: String,
+    /// table, for people; json, for scripts
+    #[arg(short, long, value_enum, default_value_t = Output::Table)]
+    output: Output,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+pub(crate) fn run(Source::Istio(arguments): &Source) -> Result<(String, ExitCode), Error> {
+    let namespace = &arguments.system_namespace;
+    let documents = match arguments.filename.as_slice() {
+        [] => inventory::read(&arguments.cluster, namespace)?,
+        paths => Documents::read(paths),
+    };
+    if documents.objects.is_empty() && documents.problems.is_empty() {
+        return Err(Error {
+            asked: "migrate istio".to_owned(),
+            cause: "the input holds no object".to_owned(),
+        });
+    }
+    let findings = findings::of(&documents, namespace);
+    let text = match arguments.output {
+        Output::Table => report(documents.objects.len(), &findings),
+        Output::Json => crate::json(&report_json(documents.objects.len(), &findings)),
+    };
+    let code = match (documents.problems.len(), findings.len()) {
+        (0, 0) => 0,
+        (0, _) => 1,
+        _ => 2,
+    };
+    Ok((text, ExitCode::from(code)))
+}
+
+fn report(objects: usize, findings: &[Finding]) -> String {
+    let mut text = format!("Objects read: {objects}. Findings: {}.\n", findings.len());
+    for group in findings.chunk_by(|a, b| a.effect == b.effect) {
+        text += match group[0].effect {
+            Effect::NotChecked => "\nNot checked\n",
+            Effect::StopsWorking => "\nStops working\n",
+            Effect::DecidesDifferently => "\nDecides differently\n",
+            Effect::Unsupported => "\nUnsupported or invalid settings\n",
+        };
+        for finding in group {
+            text += &format!("  {finding}\n");
+        }
+    }
+    text += &format!("\nSteps (the commands, and the way back from each step: {GUIDE})\n");
+    for (number, step) in (1..).zip(STEPS) {
+        text += &format!("  {number}. {step}\n");
+    }
+    text
+}
+
+fn report_json(objects: usize, findings: &[Finding]) -> Value {
+    let findings = findings.iter().map(|finding| {
+        json!({
+            "effect": format!("{:?}", finding.effect),
+            "object": finding.object,
+            "field": finding.field,
+            "file": finding.file,
+            "line": finding.line,
+            "message": finding.message,
+        })
+    });
+    json!({ "objects": objects, "findings": findings.collect::<Vec<_>>(), "steps": STEPS })
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

@@ -1,0 +1,217 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Which objects give which findings.
+
+use super::findings::Effect::{DecidesDifferently, NotChecked, StopsWorking, Unsupported};
+use super::*;
+
+fn found(manifests: &str) -> Vec<Finding> {
+    findings::of(
+        &Documents::parse("x.yaml", manifests.as_bytes()),
+        "istio-system",
+    )
+}
+
+fn fields(manifests: &str) -> Vec<(Effect, String)> {
+    let all = found(manifests).into_iter();
+    all.map(|one| (one.effect, one.field.unwrap_or_default()))
+        .collect()
+}
+
+fn object(api_version: &str, kind: &str, labels: &str, rest: &str) -> String {
+    let namespace = if kind == "Namespace" {
+        ""
+    } else {
+        "namespace: istio-system,"
+    };
+    format!(
+        "---\napiVersion: {api_version}\nkind: {kind}\nmetadata: {{name: istio-a, {namespace} labels: {{{labels}}}}}\n{rest}\n"
+    )
+}
+
+fn policy(spec: &str) -> String {
+    object(
+        "security.istio.io/v1",
+        "AuthorizationPolicy",
+        "",
+        &format!("spec: {{{spec}}}"),
+    )
+}
+
+fn gateway(class: &str) -> String {
+    let spec = format!(
+        "spec: {{gatewayClassName: {class}, listeners: [{{name: mesh, port: 15008, protocol: HBONE}}]}}"
+    );
+    object("gateway.networking.k8s.io/v1", "Gateway", "", &spec)
+}
+
+fn pod(role: &str) -> String {
+    let spec = format!(
+        "spec: {{initContainers: [{{name: istio-proxy, args: [proxy, {role}]}}], containers: []}}"
+    );
+    object("v1", "Pod", "", &spec)
+}
+
+#[test]
+fn what_needs_envoy_sidecars_or_istiod_stops_working() {
+    let injected = "spec: {template: {metadata: {labels: {sidecar.istio.io/inject: 'true'}}}}";
+    let revision = r#"metadata.labels["istio.io/rev"]"#;
+    let cases = [
+        (
+            object("networking.istio.io/v1alpha3", "EnvoyFilter", "", ""),
+            "",
+        ),
+        (object("networking.istio.io/v1", "Gateway", "", ""), ""),
+        (object("networking.istio.io/v1", "Sidecar", "", ""), ""),
+        (
+            object(
+                "networking.k8s.io/v1",
+                "Ingress",
+                "",
+                "spec: {ingressClassName: istio}",
+            ),
+            "",
+        ),
+        (
+            object("v1", "Namespace", "istio-injection: enabled", ""),
+            "metadata.labels.istio-injection",
+        ),
+        (
+            object("v1", "Namespace", "istio.io/rev: canary", ""),
+            revision,
+        ),
+        (object("v1", "Secret", "istio/multiCluster: 'true'", ""), ""),
+        (
+            object("v1", "ConfigMap", "", "data: {mesh: '{}'}"),
+            "data.mesh",
+        ),
+        (object("apps/v1", "StatefulSet", "", injected), ""),
+        (
+            object(
+                "security.istio.io/v1",
+                "PeerAuthentication",
+                "istio.io/rev: canary",
+                "spec: {}",
+            ),
+            revision,
+        ),
+        (gateway("istio"), "spec.gatewayClassName"),
+        (pod("sidecar"), ""),
+        (pod("router"), ""),
+    ];
+    for (manifest, field) in cases {
+        assert_eq!(
+            fields(&manifest),
+            [(StopsWorking, field.to_owned())],
+            "{manifest}"
+        );
+    }
+}
+
+#[test]
+fn what_works_the_same_has_no_finding() {
+    let ambient = "istio.io/rev: canary, istio.io/dataplane-mode: ambient";
+    let cases = [
+        object("v1", "Namespace", ambient, ""),
+        object("v1", "Namespace", "istio-injection: disabled", ""),
+        object(
+            "networking.k8s.io/v1",
+            "Ingress",
+            "",
+            "spec: {ingressClassName: nginx}",
+        ),
+        object("example.com/v1", "Sidecar", "", ""),
+        gateway("istio-waypoint"),
+        gateway("nginx"),
+        pod("waypoint"),
+        pod("ztunnel"),
+        policy("rules: [{to: [{operation: {paths: [/a]}}]}]"),
+        policy("action: DENY, rules: [{to: [{operation: {paths: [/a], ports: ['80']}}]}]"),
+        policy(
+            "action: DENY, targetRefs: [{kind: Service, name: s}], rules: [{to: [{operation: {paths: [/a]}}]}]",
+        ),
+    ];
+    for manifest in cases {
+        assert_eq!(found(&manifest), [], "{manifest}");
+    }
+}
+
+#[test]
+fn policies_that_culvert_reads_more_strictly_are_listed_once() {
+    let entry = "spec: {hosts: [a.example], exportTo: [.], ports: [{name: tcp, number: 1}]}";
+    let cases = [
+        (policy("selector: {}"), "spec.selector"),
+        (
+            policy("action: DENY, rules: [{to: [{operation: {paths: ['/admin*']}}]}]"),
+            "spec.rules[0].to[0].operation",
+        ),
+        (
+            policy(
+                "action: DENY, rules: [{from: [{source: {namespaces: [a]}}, {source: {notRequestPrincipals: ['*']}}]}]",
+            ),
+            "spec.rules[0].from[1].source",
+        ),
+        (
+            policy("action: DENY, rules: [{when: [{key: 'request.headers[x]', values: [a]}]}]"),
+            "spec.rules[0].when[0]",
+        ),
+        (
+            policy("rules: [{from: [{source: {trustDomains: [a.example]}}]}]"),
+            "spec.rules[0].from[0].source",
+        ),
+        (
+            object("networking.istio.io/v1", "ServiceEntry", "", entry),
+            "spec.exportTo",
+        ),
+    ];
+    for (manifest, field) in cases {
+        assert_eq!(
+            fields(&manifest),
+            [(DecidesDifferently, field.to_owned())],
+            "{manifest}"
+        );
+    }
+}
+
+#[test]
+fn unsupported_fields_and_unreadable_documents_are_listed_with_their_lines() {
+    let spec = "spec:\n  host: a.example\n  trafficPolicy:\n    tls: {mode: SIMPLE, insecureSkipVerify: true}";
+    let findings =
+        found(&(object("networking.istio.io/v1", "DestinationRule", "", spec) + "---\n["));
+    let places: Vec<_> = findings.iter().map(|one| (one.effect, one.line)).collect();
+    assert_eq!(
+        places,
+        [(NotChecked, Some(10)), (Unsupported, Some(8))],
+        "{findings:?}"
+    );
+}
+
+#[test]
+fn the_pods_of_one_owner_are_one_finding() {
+    let pods = ["a", "b"].map(|name| {
+        let owners = json!([{ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "1" }]);
+        let annotations = json!({ "sidecar.istio.io/status": "{}" });
+        let metadata = json!({ "name": name, "namespace": "shop", "ownerReferences": owners, "annotations": annotations });
+        json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata }).into()
+    });
+    let documents = Documents {
+        objects: pods.into(),
+        problems: Vec::new(),
+    };
+    let findings = findings::of(&documents, "istio-system");
+    assert_eq!(findings.len(), 1, "{findings:?}");
+    assert!(
+        findings[0]
+            .to_string()
+            .starts_with("ReplicaSet shop/web: has a sidecar")
+    );
+}
+
+#[test]
+fn the_steps_are_those_of_the_guide() {
+    let guide = include_str!("../../../docs/migrating-from-istio.md");
+    let headings = guide
+        .lines()
+        .filter_map(|line| line.strip_prefix("## ")?.split_once(". "));
+    let steps = headings.filter(|(number, _)| number.parse::<u8>().is_ok());
+    assert_eq!(steps.map(|(_, step)| step).collect::<Vec<_>>(), STEPS);
+}
