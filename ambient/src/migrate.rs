@@ -27,8 +27,8 @@ const GUIDE: &str = "docs/migrating-from-istio.md";
 const STEPS: &[&str] = &[
     "Install Culvert beside Istio",
     "Make Istio's DaemonSets follow node labels",
-    "Move the ztunnel, node by node",
     "Move the node agent, node by node",
+    "Move the ztunnel, node by node",
     "Move the waypoints",
     "Remove Istio and its webhooks",
     "Make Culvert the default",
