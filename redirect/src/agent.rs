@@ -80,6 +80,7 @@ struct Agent {
     /// What is wrong with the cluster's objects, as far as it has been logged.
     reported: BTreeSet<Problem>,
     started: Started,
+    takeover: Takeover,
     /// When the state was last asked for steps.
     asked: Instant,
     /// Until then nobody is annotated: the API server could not be asked.
@@ -93,6 +94,15 @@ enum Started {
     Yes,
 }
 
+/// The deletion of the rules that Istio's agent left on the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Takeover {
+    Due,
+    /// Due again at the next check of the rules.
+    Failed,
+    Done,
+}
+
 /// Runs until the drain is asked for.
 pub async fn run(parts: Parts, drain: DrainSignal) {
     let mut agent = Agent {
@@ -104,6 +114,7 @@ pub async fn run(parts: Parts, drain: DrainSignal) {
         searched: None,
         reported: BTreeSet::new(),
         started: Started::No,
+        takeover: Takeover::Due,
         asked: Instant::now(),
         annotate_after: Instant::now(),
     };
@@ -283,6 +294,7 @@ impl Agent {
         }
         self.publish();
         self.sync_members().await;
+        self.take_over_host().await;
         self.parts.ready.ready();
         self.settle();
         self.see_off();
@@ -364,6 +376,27 @@ impl Agent {
                 metrics::counter!("redirect_failures_total", "step" => "host").increment(1);
             }
         }
+    }
+
+    /// Waits until every mesh pod has our rules: one with Istio's accepts only the probes that Istio's rules rewrite.
+    async fn take_over_host(&mut self) {
+        if self.takeover != Takeover::Due || self.members.is_none() {
+            return;
+        }
+        let state = &self.parts.state;
+        if state.wanted().keys().any(|uid| state.plan(uid).is_none()) {
+            return;
+        }
+        let netns = self.parts.host.netns.clone();
+        let lock = host_path(&self.parts.host_root, &through_init("/run/xtables.lock"));
+        self.takeover = match blocking(move || program::take_over_host(&netns, lock)).await {
+            Ok(true) => Takeover::Done,
+            Ok(false) => Takeover::Failed,
+            Err(error) => {
+                warn!(%error, "failed to look for Istio's rules on the node");
+                Takeover::Failed
+            }
+        };
     }
 
     /// The UIDs of the pods whose sandboxes these were.
@@ -452,7 +485,12 @@ impl Agent {
     }
 }
 
-fn host_path(root: &Path, path: &Path) -> PathBuf {
+/// A path of the node that the agent has not mounted, as the node's first process sees it.
+fn through_init(path: &str) -> PathBuf {
+    host_path("/proc/1/root".as_ref(), path.as_ref())
+}
+
+pub(crate) fn host_path(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 

@@ -21,9 +21,9 @@ use crate::agent_client::{AgentError, ask};
 use crate::plugin_api::{self, AddReply, AddRequest, DelRequest, GcRequest, PodAddress, PodIp};
 
 /// The versions of the CNI specification that the plugin speaks, oldest first.
-pub const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
-/// The agent's own pods, which must start while no agent runs.
-const AGENT_POD_PREFIX: &str = "istio-cni-node-";
+pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+/// The default name of the agent's DaemonSet, whose pods must start while no agent runs.
+pub const DAEMON_SET: &str = "istio-cni-node";
 
 const DEFAULT_RUN_DIR: &str = "/var/run/istio-cni";
 const DEFAULT_EXCLUDED: &str = "kube-system";
@@ -41,7 +41,6 @@ const BAD_ENVIRONMENT: u32 = 4;
 const UNDECODABLE: u32 = 6;
 const BAD_CONFIGURATION: u32 = 7;
 const TRY_AGAIN: u32 = 11;
-const NOT_AVAILABLE: u32 = 50;
 /// CHECK found a pod that is not as it should be.
 const NOT_CAPTURED: u32 = 100;
 
@@ -113,6 +112,8 @@ struct Config {
     #[serde(default)]
     pod_namespace: Option<String>,
     #[serde(default)]
+    daemon_set_name: Option<String>,
+    #[serde(default)]
     add_timeout_ms: Option<u32>,
     #[serde(default)]
     del_timeout_ms: Option<u32>,
@@ -167,8 +168,14 @@ impl Config {
 
     /// Pods that no agent need be asked about.
     fn passes(&self, pod: &Pod<'_>) -> bool {
+        // The default name too: Istio's agent must be able to start in the place of ours.
+        let mut agents = self
+            .daemon_set_name
+            .as_deref()
+            .into_iter()
+            .chain([DAEMON_SET]);
         let own = self.pod_namespace.as_deref() == Some(pod.namespace)
-            && pod.name.starts_with(AGENT_POD_PREFIX);
+            && agents.any(|name| pod.name.starts_with(&format!("{name}-")));
         let excluded = self
             .exclude_namespaces
             .iter()
@@ -341,20 +348,10 @@ fn gc(stdin: &[u8]) -> Result<String, CniError> {
     Ok(String::new())
 }
 
+/// Succeeds without an agent. A failure would make the whole node NotReady whenever the agent restarts, and the runtime
+/// would then not start the agent's own pod. ADD still refuses each pod that needs the agent.
 fn status(stdin: &[u8]) -> Result<String, CniError> {
-    let config = Config::parse(stdin, "1.1.0")?;
-    ask(
-        &config.socket(),
-        "GET",
-        plugin_api::STATUS,
-        &[],
-        plugin_api::add_timeout(config.add_timeout_ms),
-    )
-    .map_err(|cause| CniError {
-        code: NOT_AVAILABLE,
-        message: "the node's mesh agent can't take pods".to_owned(),
-        details: cause.to_string(),
-    })?;
+    Config::parse(stdin, "1.1.0")?;
     Ok(String::new())
 }
 

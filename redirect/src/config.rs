@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use capture::contract::{PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use clap::Parser;
+use clap::builder::NonEmptyStringValueParser;
 use ops::logging::{Format, LogConfig};
 
+use crate::cni::DAEMON_SET;
 use crate::enroll::{Selector, Settings};
 use crate::install::{
     self,
@@ -23,7 +25,7 @@ use crate::probes::{Mode, Sources};
     name = "redirect",
     version = build_info::version!(),
     about = "Brings the traffic of this node's pods to ztunnel",
-    after_help = "`redirect preflight` says whether this node can do that, and what to change if not."
+    after_help = "`redirect preflight` says whether this node can do that, and what to change if not.\n`redirect cleanup` removes this agent's rules from a node that Istio's agent now serves."
 )]
 struct Arguments {
     /// Where the cluster is described: `kubernetes`, its API server, or `dir:PATH`, a directory of manifests
@@ -98,7 +100,10 @@ struct Arguments {
     /// Install the plugin in a file of its own, which comes first; otherwise in that of the primary plugin
     #[arg(long, env = "ISTIO_OWNED_CNI_CONFIG", default_value_t = true, action = clap::ArgAction::Set)]
     owned_cni_config: bool,
-    /// The name of that file
+    /// Run after the primary plugin; otherwise write a standalone configuration for Multus, which pods must name
+    #[arg(long, env = "CHAINED_CNI_PLUGIN", default_value_t = true, action = clap::ArgAction::Set)]
+    chained_cni_plugin: bool,
+    /// The name of the plugin's own file
     #[arg(
         long,
         env = "ISTIO_OWNED_CNI_CONFIG_FILENAME",
@@ -114,6 +119,9 @@ struct Arguments {
     /// The namespace of the agent's own pods, which wait for no agent
     #[arg(long, env = "POD_NAMESPACE", default_value = "istio-system")]
     pod_namespace: String,
+    /// The name of the agent's own DaemonSet
+    #[arg(long, env = "DAEMON_SET_NAME", default_value = DAEMON_SET, value_parser = NonEmptyStringValueParser::new())]
+    daemon_set_name: String,
     /// Seconds between looks at the rules of every pod
     #[arg(long, env = "RULE_CHECK_INTERVAL", default_value_t = 30)]
     rule_check_interval: u64,
@@ -150,6 +158,7 @@ pub struct Config {
     pub install: Option<install::Settings>,
     /// The namespace of the agent's own pods.
     pub pod_namespace: String,
+    pub daemon_set: String,
     pub rule_check_interval: Duration,
     pub release_deadline: Duration,
     pub on_exit: OnExit,
@@ -247,7 +256,11 @@ impl Config {
         if let Some(timeout) = arguments.cni_del_timeout_ms {
             entry["del_timeout_ms"] = timeout.into();
         }
+        if arguments.daemon_set_name != DAEMON_SET {
+            entry["daemon_set_name"] = arguments.daemon_set_name.clone().into();
+        }
         let place = match arguments.owned_cni_config {
+            _ if !arguments.chained_cni_plugin => Place::Standalone,
             true => Place::Own,
             false => Place::Chained,
         };
@@ -292,6 +305,7 @@ impl Config {
             host_root: arguments.host_root,
             install,
             pod_namespace: arguments.pod_namespace,
+            daemon_set: arguments.daemon_set_name,
             rule_check_interval: Duration::from_secs(arguments.rule_check_interval),
             release_deadline: Duration::from_secs(arguments.release_deadline),
             on_exit: if arguments.disable_safe_upgrade {

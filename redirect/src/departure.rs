@@ -11,8 +11,8 @@ use http::Request;
 use serde_json::Value;
 use tracing::warn;
 
-/// The DaemonSet whose pods the agents are: Istio's name, by which the plugin knows them as well.
-pub const DAEMON_SET: &str = "istio-cni-node";
+/// On a node, with the value `true`: an agent of another DaemonSet follows.
+const HANDOVER: &str = "culvert.io/agent-handover";
 /// An answer is asked for as often, and then the agent ends without one.
 const TRIES: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
@@ -21,25 +21,38 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub enum Departure {
     /// Another agent follows, or nobody knows better.
     Succeeded,
+    /// The node is annotated for an agent of another DaemonSet.
+    Handover,
     /// None will, and why.
     Last(String),
 }
 
 impl Departure {
     /// What the API server's answer about the DaemonSet means; None where it did not answer.
-    fn of(answer: &Result<Value, RequestError>) -> Option<Self> {
+    fn of(name: &str, answer: &Result<Value, RequestError>) -> Option<Self> {
         let last = |why: String| Some(Self::Last(why));
         match answer {
             Ok(found) if !found["metadata"]["deletionTimestamp"].is_null() => {
-                last(format!("DaemonSet {DAEMON_SET} is being deleted"))
+                last(format!("DaemonSet {name} is being deleted"))
             }
             Ok(_) => Some(Self::Succeeded),
             // Account and rights go first, in an order that nobody promises; without them no agent does its work either.
             Err(error) => match error.code() {
-                Some(404) => last(format!("DaemonSet {DAEMON_SET} is gone")),
+                Some(404) => last(format!("DaemonSet {name} is gone")),
                 Some(401 | 403) => last(format!("the agent's rights are gone: {error}")),
                 _ => None,
             },
+        }
+    }
+
+    /// Takes the node's annotation and labels into account.
+    fn on_node(self, name: &str, daemon_set: Option<&Value>, node: &Value) -> Self {
+        if node["metadata"]["annotations"][HANDOVER] == "true" {
+            Self::Handover
+        } else if self == Self::Succeeded && daemon_set.is_some_and(|set| !selects(set, node)) {
+            Self::Last(format!("DaemonSet {name} no longer selects this node"))
+        } else {
+            self
         }
     }
 }
@@ -93,24 +106,18 @@ fn holds(requirement: &Value, label: &dyn Fn(&str) -> Option<String>) -> bool {
 
 /// Asks after the agent's DaemonSet, and after its node. While the API server is lost the answer is that a successor comes:
 /// the plugin that stays starts no pod outside of the mesh.
-pub async fn ask(client: &Client, namespace: &str, node: &str) -> Departure {
-    let path = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{DAEMON_SET}");
+pub async fn ask(client: &Client, namespace: &str, name: &str, node: &str) -> Departure {
+    let path = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}");
     for _ in 0..TRIES {
         let answer = get(client, &path).await;
-        match (Departure::of(&answer), answer) {
-            (Some(Departure::Succeeded), Ok(daemon_set)) => {
-                let found = get(client, &format!("/api/v1/nodes/{node}")).await;
-                return match found {
-                    Ok(found) if !selects(&daemon_set, &found) => Departure::Last(format!(
-                        "DaemonSet {DAEMON_SET} no longer selects node {node}"
-                    )),
-                    // A node that is being made anew, or a server that is lost just now.
-                    _ => Departure::Succeeded,
-                };
-            }
-            (Some(departure), _) => return departure,
-            (None, answer) => warn!(?answer, "whether another agent follows can't be said"),
+        if let Some(departure) = Departure::of(name, &answer) {
+            // It fails for a node that is being re-created, or a server that is lost just now.
+            return match get(client, &format!("/api/v1/nodes/{node}")).await {
+                Ok(node) => departure.on_node(name, answer.ok().as_ref(), &node),
+                Err(_) => departure,
+            };
         }
+        warn!(?answer, "whether another agent follows can't be said");
         tokio::time::sleep(PAUSE).await;
     }
     Departure::Succeeded
@@ -128,6 +135,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cni::DAEMON_SET;
+
+    #[test]
+    fn a_node_annotated_for_a_handover_keeps_the_plugin() {
+        let elsewhere =
+            json!({"spec": {"template": {"spec": {"nodeSelector": {"agent": "ours"}}}}});
+        let on = |node| Departure::Succeeded.on_node("other-name", Some(&elsewhere), &node);
+        let last = Departure::Last("DaemonSet other-name no longer selects this node".into());
+        assert_eq!(on(json!({})), last);
+        let annotated = json!({"metadata": {"annotations": {HANDOVER: "true"}}});
+        assert_eq!(
+            last.on_node("other-name", None, &annotated),
+            Departure::Handover
+        );
+        assert_eq!(on(annotated), Departure::Handover);
+    }
 
     #[test]
     fn an_agent_is_the_last_one_only_if_the_server_says_so() {
@@ -151,7 +174,8 @@ mod tests {
             (Err(RequestError::Silent(PAUSE)), None),
             (Err(RequestError::Broken("lost".to_owned())), None),
         ] {
-            let found = Departure::of(&answer).map(|found| found != Departure::Succeeded);
+            let found =
+                Departure::of(DAEMON_SET, &answer).map(|found| found != Departure::Succeeded);
             assert_eq!(found, last, "{answer:?}");
         }
     }

@@ -24,7 +24,7 @@ use ops::health::ReadyHandle;
 use ops::shutdown::DrainSignal;
 use tracing::{info, warn};
 
-use conflist::{Change, Folder, Missing, Wanted};
+use conflist::{Change, Folder, Missing, Place, Wanted};
 use contest::Contest;
 
 /// More than any network configuration.
@@ -63,6 +63,8 @@ pub enum InstallError {
     },
     #[error("{}: more than {MAX_FILES} files", .0.display())]
     Crowded(PathBuf),
+    #[error("{}: Istio's agent has not installed its plugin in the first configuration", .0.display())]
+    NotSuperseded(PathBuf),
     #[error(transparent)]
     Missing(#[from] Missing),
 }
@@ -90,7 +92,7 @@ impl Settings {
         let plan = conflist::plan(&read_folder(&self.net_dir)?, &self.wanted);
         let repaired = program || !plan.changes.is_empty();
         for change in &plan.changes {
-            self.make(change)?;
+            make(&self.net_dir, change)?;
         }
         let file = plan.file?;
         Ok(Look { file, repaired })
@@ -104,32 +106,20 @@ impl Settings {
     pub fn remove(&self) -> Result<bool, InstallError> {
         let changes = conflist::removal(&read_folder(&self.net_dir)?, &self.wanted);
         for change in &changes {
-            self.make(change)?;
+            make(&self.net_dir, change)?;
         }
         Ok(!changes.is_empty())
     }
 
-    fn make(&self, change: &Change) -> Result<(), InstallError> {
-        match change {
-            Change::Write { name, list } => {
-                let path = self.net_dir.join(name);
-                let mut text = serde_json::to_vec_pretty(list)
-                    .expect("broken invariant: a JSON value is valid JSON");
-                text.push(b'\n');
-                // Others may have reasons for the mode of theirs; what is ours is for root alone.
-                let mode = fs::metadata(&path).map_or(0o600, |found| found.permissions().mode());
-                replace(&path, &text, mode)
-            }
-            Change::Remove { name } => {
-                let path = self.net_dir.join(name);
-                match fs::remove_file(&path) {
-                    Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-                        Err(failed("removing", &path)(cause))
-                    }
-                    _ => Ok(()),
-                }
-            }
+    /// Moves the plugin from its own file into the primary's. Istio's agent would take that file for the primary's own.
+    ///
+    /// # Errors
+    /// As [`Self::look`].
+    pub fn hand_over(mut self) -> Result<Look, InstallError> {
+        if self.wanted.place == Place::Own {
+            self.wanted.place = Place::Chained;
         }
+        self.look()
     }
 
     fn install_program(&self) -> Result<bool, InstallError> {
@@ -143,6 +133,39 @@ impl Settings {
         // A program that runs can't be written to, but another may take its name.
         replace(&target, &wanted, 0o755)?;
         Ok(true)
+    }
+}
+
+/// Removes our entries from the configurations once that of Istio's agent is in force.
+///
+/// # Errors
+/// It is not, or a folder or file can't be read or written.
+pub fn remove_superseded(net_dir: &Path) -> Result<(), InstallError> {
+    let changes = conflist::superseded(&read_folder(net_dir)?)
+        .ok_or_else(|| InstallError::NotSuperseded(net_dir.to_owned()))?;
+    changes.iter().try_for_each(|change| make(net_dir, change))
+}
+
+fn make(net_dir: &Path, change: &Change) -> Result<(), InstallError> {
+    match change {
+        Change::Write { name, list } => {
+            let path = net_dir.join(name);
+            let mut text = serde_json::to_vec_pretty(list)
+                .expect("broken invariant: a JSON value is valid JSON");
+            text.push(b'\n');
+            // Others may have reasons for the mode of theirs; what is ours is for root alone.
+            let mode = fs::metadata(&path).map_or(0o600, |found| found.permissions().mode());
+            replace(&path, &text, mode)
+        }
+        Change::Remove { name } => {
+            let path = net_dir.join(name);
+            match fs::remove_file(&path) {
+                Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+                    Err(failed("removing", &path)(cause))
+                }
+                _ => Ok(()),
+            }
+        }
     }
 }
 

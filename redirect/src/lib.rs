@@ -8,7 +8,8 @@
 //! whether it stays when the agent ends; [`preflight`] says beforehand what will not work, by
 //! a [`canary`] among others; where the canary lives, [`taint`] frees the node. [`agent`] is the daemon's loop, between [`plugin_server`] (the CNI plugin
 //! asks), [`zds_server`] (ztunnel answers) and [`memory`] (survives a restart). [`cni`] is the plugin.
-//! [`probes`] says how the kubelet gets past the capture.
+//! [`probes`] says how the kubelet gets past the capture. [`istio_rules`] deletes what Istio's agent left, and
+//! [`cleanup`] what this one left.
 
 pub mod enroll;
 pub mod plan;
@@ -17,6 +18,7 @@ pub mod rules;
 
 pub mod conntrack;
 mod expression;
+pub mod istio_rules;
 pub mod nftables;
 pub mod program;
 pub mod resolver;
@@ -31,6 +33,7 @@ pub mod zds_server;
 
 pub mod agent;
 pub mod canary;
+pub mod cleanup;
 mod cluster_view;
 pub mod config;
 pub mod departure;

@@ -15,6 +15,7 @@ use ops::metrics::{Limits, Metrics};
 use ops::task;
 use redirect::agent::{self, Host, Parts};
 use redirect::canary;
+use redirect::cleanup;
 use redirect::config::{Config, OnExit, SourceConfig};
 use redirect::departure::{self, Departure};
 use redirect::install;
@@ -40,8 +41,10 @@ const HOST_PAUSE: Duration = Duration::from_secs(2);
 
 fn main() -> ExitCode {
     let mut words = std::env::args();
-    if words.nth(1).as_deref() == Some("preflight") {
-        return preflight();
+    match words.nth(1).as_deref() {
+        Some("preflight") => return preflight(),
+        Some("cleanup") => return cleanup(),
+        _ => {}
     }
     let config = match Config::from_process() {
         Ok(config) => config,
@@ -86,34 +89,25 @@ fn preflight() -> ExitCode {
     }
 }
 
+/// `redirect cleanup …`
+fn cleanup() -> ExitCode {
+    match cleanup::run(&cleanup::Arguments::parse_from(std::env::args().skip(1))) {
+        Ok(summary) => {
+            println!("{summary}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("{error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
 async fn run(config: Config) -> anyhow::Result<()> {
     info!(values = ?config.values(), "agent starts");
     let metrics = Metrics::new(Limits::default());
     metrics.install().context("metrics")?;
-    metrics.describe(
-        "redirect_drift_repaired_total",
-        "Rules that were not as planned and have been repaired.",
-    );
-    metrics.describe(
-        "redirect_failures_total",
-        "Steps that failed and are tried again.",
-    );
-    metrics.describe(
-        "redirect_captured_pods",
-        "Pods of this node that are in the mesh.",
-    );
-    metrics.describe(
-        "redirect_wrong_namespaces_total",
-        "Network namespaces that were refused because they are not those of the pods named with them.",
-    );
-    metrics.describe(
-        "redirect_sandboxes_found_total",
-        "Pods whose network namespace was found among the node's processes.",
-    );
-    metrics.describe(
-        "redirect_cni_repaired_total",
-        "Times that the CNI plugin was not as it was installed and has been put back.",
-    );
+    describe(&metrics);
     // Before anyone may ask, or the answer would be that nothing is missing.
     let readiness = Readiness::default();
     let ready = readiness.register("cluster state");
@@ -128,6 +122,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
         None => Netns::current().context("own network namespace")?,
     };
     let (pod_namespace, on_exit) = (config.pod_namespace.clone(), config.on_exit);
+    let daemon_set = config.daemon_set.clone();
     // Before the node is touched: an agent with a mistaken source leaves nothing behind.
     let (source, status, client) = open_cluster(&config).await?;
     std::fs::create_dir_all(&config.run_dir)
@@ -220,19 +215,63 @@ async fn run(config: Config) -> anyhow::Result<()> {
     let departure = match (on_exit, client) {
         (OnExit::CleanUp, _) => Departure::Last("AMBIENT_DISABLE_SAFE_UPGRADE".to_owned()),
         (OnExit::Leave, None) => Departure::Succeeded,
-        (OnExit::Leave, Some(client)) => departure::ask(&client, &pod_namespace, &own_node).await,
-    };
-    if let Departure::Last(why) = departure {
-        info!(
-            why,
-            "no agent follows on this node: its plugin and its rules go"
-        );
-        if let Some(installed) = installed {
-            installed.remove().context("removing the CNI plugin")?;
+        (OnExit::Leave, Some(client)) => {
+            departure::ask(&client, &pod_namespace, &daemon_set, &own_node).await
         }
-        program::remove_host(&host_netns).context("removing the node's rules")?;
+    };
+    match departure {
+        Departure::Succeeded => {}
+        Departure::Handover => {
+            info!("the node is annotated for a handover: the plugin and the rules stay");
+            if let Some(installed) = installed {
+                installed
+                    .hand_over()
+                    .context("handing the CNI plugin over")?;
+            }
+        }
+        Departure::Last(why) => {
+            info!(
+                why,
+                "no agent follows on this node: its plugin and its rules go"
+            );
+            if let Some(installed) = installed {
+                installed.remove().context("removing the CNI plugin")?;
+            }
+            program::remove_host(&host_netns).context("removing the node's rules")?;
+        }
     }
     Ok(())
+}
+
+fn describe(metrics: &Metrics) {
+    metrics.describe(
+        "redirect_drift_repaired_total",
+        "Rules that were not as planned and have been repaired.",
+    );
+    metrics.describe(
+        "redirect_failures_total",
+        "Steps that failed and are tried again.",
+    );
+    metrics.describe(
+        "redirect_captured_pods",
+        "Pods of this node that are in the mesh.",
+    );
+    metrics.describe(
+        "redirect_wrong_namespaces_total",
+        "Network namespaces that were refused because they are not those of the pods named with them.",
+    );
+    metrics.describe(
+        "redirect_sandboxes_found_total",
+        "Pods whose network namespace was found among the node's processes.",
+    );
+    metrics.describe(
+        "redirect_cni_repaired_total",
+        "Times that the CNI plugin was not as it was installed and has been put back.",
+    );
+    metrics.describe(
+        "redirect_istio_rules_removed_total",
+        "Pods and nodes from which the iptables rules of Istio's agent were deleted.",
+    );
 }
 
 /// What the cluster says, and where the agent's own word goes. Of an API server no more is asked than the pods of this

@@ -110,6 +110,12 @@ impl Memory {
         }
     }
 
+    /// Deletes the folder with everything in it.
+    pub fn erase(self) -> Result<(), MemoryError> {
+        let path = self.folder;
+        fs::remove_dir_all(&path).map_err(|cause| MemoryError::Io { path, cause })
+    }
+
     fn file(&self, uid: &str) -> Result<PathBuf, MemoryError> {
         let safe = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if uid.is_empty() || uid.len() > 200 || uid.starts_with('.') || !uid.chars().all(safe) {

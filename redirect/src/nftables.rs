@@ -5,6 +5,7 @@
 //! changed, and packets never meet half of it. Applying twice equals applying once. [`inspect`] compares every chain and
 //! rule, expression by expression, with what the kernel reports. Blocking; no opinion on what the rules should be.
 
+pub(crate) mod compat;
 mod found;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -131,6 +132,16 @@ pub fn inspect(tables: &[Table], ours: &[&str]) -> Result<Vec<Drift>, NftError> 
 pub fn existing<'a>(names: &[&'a str]) -> Result<Vec<&'a str>, NftError> {
     let found = Found::read()?;
     Ok(extra_tables(&[], names, &found))
+}
+
+/// Whether this chain exists and has no rule.
+pub fn is_empty_chain(table: &str, chain: &str) -> Result<bool, NftError> {
+    let found = Found::read()?;
+    let chain = found
+        .tables
+        .get(table)
+        .and_then(|table| table.chains.get(chain));
+    Ok(chain.is_some_and(|chain| chain.rules.is_empty()))
 }
 
 /// Removes the tables of these names, as far as they exist.

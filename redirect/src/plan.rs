@@ -31,7 +31,7 @@ use crate::rules::{
 };
 
 const PREROUTING: &str = "istio-prerouting";
-const OUTPUT: &str = "istio-output";
+pub(crate) const OUTPUT: &str = "istio-output";
 /// ztunnel's own DNS queries are tracked in this conntrack zone.
 const DNS_ZONE: u16 = 1;
 

@@ -90,7 +90,7 @@ pub struct DelRequest {
     pub timeout_ms: Option<u32>,
 }
 
-/// How long the plugin waits for the agent on ADD, CHECK and STATUS: 5 s by default.
+/// How long the plugin waits for the agent on ADD and CHECK: 5 s by default.
 pub fn add_timeout(configured_ms: Option<u32>) -> Duration {
     Duration::from_millis(configured_ms.unwrap_or(5000).into())
 }

@@ -28,6 +28,9 @@ pub struct Arguments {
     /// Where the node's files are
     #[arg(long, default_value = "/")]
     host_root: PathBuf,
+    /// The node's network namespace, if it is not our own
+    #[arg(long, env = "HOST_NETNS")]
+    host_netns: Option<PathBuf>,
     /// The node's folder of network configurations, below the root
     #[arg(long, default_value = "/etc/cni/net.d")]
     cni_net_dir: PathBuf,
@@ -50,6 +53,9 @@ pub struct Arguments {
     /// Whether the agent has one; otherwise its plugin stands in that of the primary plugin
     #[arg(long, env = "ISTIO_OWNED_CNI_CONFIG", default_value_t = true, action = clap::ArgAction::Set)]
     owned_cni_config: bool,
+    /// Whether the plugin runs after the primary one; otherwise Multus calls it
+    #[arg(long, env = "CHAINED_CNI_PLUGIN", default_value_t = true, action = clap::ArgAction::Set)]
+    chained_cni_plugin: bool,
     /// table, for people; json, for scripts
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
@@ -119,6 +125,7 @@ pub fn run(arguments: &Arguments) -> (String, bool) {
     let root = &arguments.host_root;
     let files = gather::configurations(root, &arguments.cni_net_dir);
     let place = match arguments.owned_cni_config {
+        _ if !arguments.chained_cni_plugin => Place::Standalone,
         true => Place::Own,
         false => Place::Chained,
     };
@@ -127,7 +134,11 @@ pub fn run(arguments: &Arguments) -> (String, bool) {
         place,
         &arguments.owned_cni_config_filename,
     ));
-    findings.extend(judge::connections(&gather::connections(root)));
+    findings.extend(gather::sysctls(
+        root,
+        arguments.host_netns.as_deref(),
+        &files,
+    ));
     findings.push(judge::resolver(&gather::resolver(root)));
     if arguments.in_cluster || arguments.kubeconfig.is_some() {
         findings.extend(gather::cluster(arguments.kubeconfig.as_deref(), probes));

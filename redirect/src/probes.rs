@@ -86,6 +86,14 @@ impl Key {
         Ok(Self::new(&secret))
     }
 
+    /// Deletes the stored key, if there is one.
+    pub fn erase(run_dir: &Path) -> io::Result<()> {
+        match fs::remove_file(run_dir.join(KEY_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
     /// The tag of the pod with this UID.
     pub fn tag(&self, uid: &str) -> Tag {
         let signed = hmac::sign(&self.0, uid.as_bytes());

@@ -5,12 +5,14 @@
 //! them. Blocking.
 
 use std::io;
+use std::path::PathBuf;
 
 use capture::Netns;
 use capture::contract::{MANGLE_TABLE, NAT_TABLE};
 use tracing::{info, warn};
 
 use crate::conntrack;
+use crate::istio_rules::{HOST_CHAINS, IptablesError, IstioRules, POD_CHAINS};
 use crate::nftables::{self, Applied, Changed, Drift, Members, NftError};
 use crate::plan::{self, Families, HostOptions, POD_TABLES, PodPlan, TAG_TABLE};
 use crate::resolver;
@@ -23,6 +25,8 @@ pub enum ProgramError {
     Nftables(#[from] NftError),
     #[error(transparent)]
     Routes(#[from] RouteError),
+    #[error("Istio's rules: {0}")]
+    Iptables(#[from] IptablesError),
     #[error("entering the network namespace: {0}")]
     Enter(#[from] io::Error),
     #[error("the visit to the network namespace panicked")]
@@ -36,23 +40,33 @@ pub enum Programmed {
     Unchanged,
     /// Nothing of ours was there.
     Installed,
+    /// Istio's agent had captured the pod with iptables.
+    TakenOver,
     /// Ours was there, but not as planned; says what differed.
     Repaired(Vec<String>),
 }
 
 /// Makes the plan hold: tables first, so that marked replies exist before anything routes them. Connections that are
-/// open where nothing was redirected before stay as they are.
+/// open where nothing was redirected before stay as they are. Istio's iptables rules are deleted once the plan holds.
 pub fn apply(netns: &Netns, plan: &PodPlan) -> Result<Programmed, ProgramError> {
     let plan = plan.clone();
     visit(netns, move || {
         let existing = nftables::existing(&POD_TABLES)?;
         let redirects = plan.tables.iter().any(|table| table.name == NAT_TABLE);
-        if redirects && !existing.contains(&NAT_TABLE) {
+        let istio = IstioRules::find(POD_CHAINS);
+        let taken_over = istio.as_ref().is_ok_and(|istio| !istio.is_empty());
+        if redirects && !existing.contains(&NAT_TABLE) && !taken_over {
             spare_what_is_open(&plan)?;
         }
         let tables = nftables::apply(&plan.tables, &POD_TABLES)?;
         let routing = routes::apply(&plan.routing)?;
+        // The pod is captured either way, and the next check of its rules tries again.
+        report_deletion(
+            "pod",
+            istio.and_then(|istio| istio.delete().map(|()| istio)),
+        );
         Ok(match (tables, routing) {
+            _ if taken_over => Programmed::TakenOver,
             _ if redirects && existing.is_empty() => Programmed::Installed,
             (Applied::Installed, _) => Programmed::Installed,
             (Applied::Repaired(drift), _) => {
@@ -84,9 +98,39 @@ fn spare_what_is_open(plan: &PodPlan) -> Result<(), ProgramError> {
     Ok(())
 }
 
-/// Leaves nothing of ours in a pod.
+/// Deletes the rules and ipsets of Istio's agent from the node; true if none is left. `lock` is the node's `xtables.lock`.
+pub fn take_over_host(netns: &Netns, lock: PathBuf) -> Result<bool, ProgramError> {
+    visit(netns, move || {
+        let deleted = IstioRules::find(HOST_CHAINS).and_then(|istio| {
+            if !istio.is_empty() {
+                istio.delete_from_host(&lock)?;
+            }
+            Ok(istio)
+        });
+        let done = deleted.is_ok();
+        report_deletion("node", deleted);
+        Ok(done)
+    })
+}
+
+fn report_deletion(what: &'static str, deleted: Result<IstioRules, IptablesError>) {
+    match deleted {
+        Ok(rules) if rules.is_empty() => {}
+        Ok(_) => {
+            info!(what, "deleted the iptables rules of Istio's agent");
+            metrics::counter!("redirect_istio_rules_removed_total", "where" => what).increment(1);
+        }
+        Err(error) => {
+            warn!(what, %error, "failed to delete the iptables rules of Istio's agent");
+            metrics::counter!("redirect_failures_total", "step" => "takeover").increment(1);
+        }
+    }
+}
+
+/// Leaves no capture rule in a pod, whether ours or Istio's.
 pub fn remove(netns: &Netns) -> Result<(), ProgramError> {
     visit(netns, || {
+        IstioRules::find(POD_CHAINS)?.delete()?;
         nftables::remove(&POD_TABLES)?;
         routes::remove(&[plan::routing(Family::V4), plan::routing(Family::V6)])?;
         Ok(())

@@ -176,6 +176,11 @@ impl State {
         self.sandboxes.insert(uid, Arc::new(sandbox));
     }
 
+    /// The runtime made a sandbox for a pod, and the agent could not open it.
+    pub fn sandbox_unknown(&mut self, uid: &str) {
+        self.torn_down.remove(uid);
+    }
+
     /// What is remembered of a sandbox has changed.
     pub fn sandbox_noted(&mut self, sandbox: Arc<Sandbox>) {
         self.sandboxes.insert(sandbox.uid.clone(), sandbox);

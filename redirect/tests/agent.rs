@@ -7,6 +7,7 @@
 
 mod lab;
 mod support;
+mod swap;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -435,4 +436,29 @@ fn a_sandbox_can_be_taken_down_although_ztunnel_is_gone() {
     drop(ztunnel);
     lab.plugin("DEL", "u1").unwrap();
     lab.until("not annotated", || lab.annotation().is_none());
+}
+
+#[test]
+fn only_a_mesh_pod_needs_a_namespace_that_the_agent_can_open() {
+    let mut lab = Lab::new();
+    lab.host_root = lab.folder.path().join("host");
+    lab.apply_pod("u1");
+    lab.restart_agent();
+    let refused = lab.plugin("ADD", "u1").unwrap_err();
+    assert!(refused.contains("network namespace"), "{refused}");
+    lab.apply("namespace.yaml", PLAIN_NAMESPACE);
+    lab.restart_agent();
+    lab.plugin("ADD", "u1").unwrap();
+    assert!(!lab.rules());
+}
+
+#[test]
+fn a_namespace_that_is_not_mounted_is_opened_through_the_nodes_first_process() {
+    let mut lab = Lab::new();
+    lab.host_root = lab.folder.path().join("host");
+    std::fs::create_dir_all(lab.host_root.join("proc/1")).unwrap();
+    std::os::unix::fs::symlink("/", lab.host_root.join("proc/1/root")).unwrap();
+    lab.restart_agent();
+    lab.enrol_pod(&Ztunnel::start(lab.folder.path(), ""));
+    assert!(lab.rules());
 }

@@ -203,6 +203,12 @@ fn pods_that_no_mesh_could_want_pass_without_an_agent() {
         "K8S_POD_NAMESPACE=istio-system;K8S_POD_NAME=istio-cni-node-x7",
         json!({"pod_namespace": "istio-system"}),
     );
+    for name in ["agent-x7", "istio-cni-node-x7"] {
+        pass(
+            &format!("K8S_POD_NAMESPACE=mesh;K8S_POD_NAME={name}"),
+            json!({"pod_namespace": "mesh", "daemon_set_name": "agent"}),
+        );
+    }
 }
 
 #[test]
@@ -373,7 +379,7 @@ fn version_names_all_versions() {
     for (stdin, version) in [("", "1.1.0"), (r#"{"cniVersion": "0.4.0"}"#, "0.4.0")] {
         let answer = call_in(&[("CNI_COMMAND", "VERSION")], stdin);
         assert!(answer.success);
-        let supported = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+        let supported = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
         assert_eq!(
             answer.json(),
             json!({"cniVersion": version, "supportedVersions": supported})
@@ -405,7 +411,8 @@ fn status_and_gc_exist_from_version_1_1() {
     for command in ["STATUS", "GC"] {
         call(command, "", &config("1.0.0", folder.path()).to_string()).expect_code(1);
     }
-    call("STATUS", "", &config("1.1.0", folder.path()).to_string()).expect_code(50);
+    let status = call("STATUS", "", &config("1.1.0", folder.path()).to_string());
+    assert!(status.success, "the node stays ready without an agent");
     let mut gc = config("1.1.0", folder.path());
     gc["cni.dev/valid-attachments"] = json!([{"containerID": "c1", "ifname": "eth0"}]);
     assert!(
@@ -421,7 +428,4 @@ fn status_and_gc_exist_from_version_1_1() {
             json!({"ContainerIDs": ["c1"]})
         )
     );
-    std::fs::remove_file(folder.path().join("pluginevent.sock")).unwrap();
-    let _ready = agent(folder.path(), EMPTY);
-    assert!(call("STATUS", "", &config("1.1.0", folder.path()).to_string()).success);
 }

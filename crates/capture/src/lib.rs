@@ -6,6 +6,7 @@
 //! - [`socket`]: original destination, marks, listeners, connectors that borrow addresses
 //! - [`seqpacket`]: packets over a unix socket, with file descriptors
 //! - [`tun`]: a device for the links of test labs
+//! - [`xtables`]: read and replace a table of legacy iptables
 //! - [`memory`]: the allocator gives back what a peak has left
 //!
 //! All `unsafe` code of the project lives here. The crate knows nothing of pods, policies or protocols, and none of our
@@ -18,5 +19,6 @@ pub mod netns;
 pub mod seqpacket;
 pub mod socket;
 pub mod tun;
+pub mod xtables;
 
 pub use netns::{Netns, NetnsId};

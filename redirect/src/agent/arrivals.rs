@@ -7,7 +7,7 @@ use capture::{Netns, NetnsId};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-use super::{Agent, host_path};
+use super::{Agent, host_path, through_init};
 use crate::memory::Sandbox;
 use crate::plugin_api::{AddReply, AddRequest, add_timeout};
 use crate::state::Wish;
@@ -72,7 +72,24 @@ impl Agent {
                 if let Some(uid) = same.map(|pod| pod.uid.clone()) {
                     match self.arrive(&uid, request).await {
                         Ok(netns) => waiting.stage = Stage::Arrived { uid, netns },
+                        // If it joins the mesh later, its namespace is found among the node's processes.
                         Err(reason) => {
+                            if let Wish::Released(outside) = self.parts.state.wish(&uid) {
+                                let (namespace, name) = (&request.pod_namespace, &request.pod_name);
+                                info!(
+                                    namespace,
+                                    name,
+                                    reason,
+                                    "pod outside the mesh starts with an unknown sandbox"
+                                );
+                                self.forget_sandboxes(|sandbox| sandbox.uid == uid);
+                                self.parts.state.sandbox_unknown(&uid);
+                                _ = waiting.reply.send(Ok(AddReply {
+                                    enrolled: false,
+                                    reason: Some(outside.to_string()),
+                                }));
+                                continue;
+                            }
                             warn!(
                                 namespace = request.pod_namespace,
                                 name = request.pod_name,
@@ -106,7 +123,12 @@ impl Agent {
             // Written once, since rules will follow.
             captured: matches!(self.parts.state.wish(uid), Wish::Captured(_)),
         };
-        let path = host_path(&self.parts.host_root, &sandbox.netns);
+        let root = &self.parts.host_root;
+        let unmounted = through_init(&request.netns);
+        if !host_path(root, &sandbox.netns).exists() && host_path(root, &unmounted).exists() {
+            sandbox.netns = unmounted;
+        }
+        let path = host_path(root, &sandbox.netns);
         let netns = Netns::open(&path)
             .map_err(|cause| format!("network namespace {}: {cause}", path.display()))?;
         if sandbox.ips.is_empty()

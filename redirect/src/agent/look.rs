@@ -3,7 +3,7 @@
 
 use tracing::{error, warn};
 
-use super::{Agent, Host, blocking};
+use super::{Agent, Host, Takeover, blocking};
 use crate::nftables::{Applied, Drift};
 use crate::plan::pod_plan;
 use crate::plugin_api::{AddReply, AddRequest};
@@ -79,6 +79,9 @@ impl Agent {
                 programmed,
             );
         }
+        if self.takeover == Takeover::Failed {
+            self.takeover = Takeover::Due;
+        }
         let Host { netns, options } = self.parts.host.clone();
         let members = self.parts.state.members();
         let wanted = members.clone();
@@ -99,7 +102,7 @@ impl Agent {
 
 fn report(what: &'static str, whose: &str, programmed: Result<Programmed, ProgramError>) {
     match programmed {
-        Ok(Programmed::Unchanged) => {}
+        Ok(Programmed::Unchanged | Programmed::TakenOver) => {}
         Ok(Programmed::Installed) => {
             warn!(what, whose, "rules were missing and have been put back");
             metrics::counter!("redirect_drift_repaired_total", "where" => what).increment(1);

@@ -36,7 +36,9 @@ impl Agent {
             Ok(programmed) => {
                 let continuity = match &programmed {
                     Programmed::Installed => Continuity::Fresh,
-                    Programmed::Unchanged | Programmed::Repaired(_) => Continuity::Found,
+                    Programmed::Unchanged | Programmed::TakenOver | Programmed::Repaired(_) => {
+                        Continuity::Found
+                    }
                 };
                 info!(namespace, name, uid, ?programmed, "pod captured");
                 self.parts.state.captured(sandbox, options, continuity);

@@ -3,16 +3,20 @@
 //! is asked about each pod.
 //!
 //! In: the folder's files. Out: the changes to make, and by which file the plugin is in force, or why it is not. A runtime
-//! takes the first file by name that it can use; so do we. Two ways:
+//! takes the first file by name that it can use; so do we. Three ways:
 //!
 //! ```text
 //!  Own        10-primary.conflist            stays as it is
 //!             02-istio-cni.conflist          [the primary's plugins …, istio-cni]: comes first
 //!  Chained    10-primary.conflist            [its plugins …, istio-cni]
+//!  Standalone istio-cni.conf                 istio-cni alone, which Multus calls for pods that name it
 //! ```
 //! In its own file the plugin is in force from a node's first moment: a primary that writes its file anew as the node
 //! starts takes nothing away. All that is not ours is kept, unknown fields and order with it; the list's name above all,
 //! by which address managers know what they have given out.
+//!
+//! Multus takes the first file that is not its own as its delegate, so a copy of its configuration would make it call
+//! itself. Where Multus is the primary, the plugin is always chained.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +28,11 @@ use crate::cni::VERSIONS;
 pub const PLUGIN: &str = "istio-cni";
 /// What a lone plugin's list is called, as Istio calls it.
 const LIST_NAME: &str = "k8s-pod-network";
+
+/// The file of [`Place::Standalone`].
+const STANDALONE: &str = "istio-cni.conf";
+/// For a lone plugin whose own version has no lists.
+const LIST_VERSION: &str = "0.3.1";
 
 /// Files by name; a file that can't be read has the reason in its place.
 pub type Folder = BTreeMap<String, Result<Vec<u8>, String>>;
@@ -43,6 +52,8 @@ pub enum Place {
     Own,
     /// In the primary's file.
     Chained,
+    /// Alone in a file, for a NetworkAttachmentDefinition of Multus.
+    Standalone,
 }
 
 /// The plugin's part of a list.
@@ -107,6 +118,9 @@ pub fn is_configuration(name: &str) -> bool {
 
 /// What has to change for the plugin to be in force.
 pub fn plan(folder: &Folder, wanted: &Wanted) -> Plan {
+    if wanted.place == Place::Standalone {
+        return standalone(folder, &wanted.entry);
+    }
     let (first, list) = match primary(folder, &wanted.own) {
         Ok(found) => found,
         // Ours, if there is one, stays: without it the next primary's pods would start unasked.
@@ -123,11 +137,16 @@ pub fn plan(folder: &Folder, wanted: &Wanted) -> Plan {
             file: Err(missing),
         };
     }
+    let place = if is_multus(&list) {
+        Place::Chained
+    } else {
+        wanted.place
+    };
     let with_us = with_plugin(list, &wanted.entry);
     let mut changes = Vec::new();
-    let name = match wanted.place {
-        Place::Own => wanted.own.clone(),
+    let name = match place {
         Place::Chained => as_list(first),
+        _ => wanted.own.clone(),
     };
     if held(folder, &name).as_ref() != Some(&with_us) {
         changes.push(Change::Write {
@@ -135,21 +154,42 @@ pub fn plan(folder: &Folder, wanted: &Wanted) -> Plan {
             list: with_us,
         });
     }
-    let replaced = match wanted.place {
-        Place::Own => None,
-        Place::Chained if name != *first => Some(first),
-        Place::Chained => Some(&wanted.own).filter(|own| folder.contains_key(*own)),
-    };
-    changes.extend(replaced.map(|name| Change::Remove { name: name.clone() }));
+    if place == Place::Chained {
+        let replaced = [first, &wanted.own].into_iter();
+        let replaced = replaced.filter(|old| **old != name && folder.contains_key(*old));
+        changes.extend(replaced.map(|name| Change::Remove { name: name.clone() }));
+    }
     let file = match name <= *first {
         true => Ok(name),
-        false if wanted.place == Place::Chained => Ok(name),
+        false if place == Place::Chained => Ok(name),
         false => Err(Missing::Second {
             own: name,
             first: first.clone(),
         }),
     };
     Plan { changes, file }
+}
+
+fn standalone(folder: &Folder, entry: &Value) -> Plan {
+    let (name, mut list) = (STANDALONE.to_owned(), entry.clone());
+    list["cniVersion"] = LIST_VERSION.into();
+    let changes = match held(folder, &name) {
+        Some(held) if held == list => Vec::new(),
+        _ => vec![Change::Write {
+            name: name.clone(),
+            list,
+        }],
+    };
+    Plan {
+        changes,
+        file: Ok(name),
+    }
+}
+
+fn is_multus(list: &Map<String, Value>) -> bool {
+    let plugins = list.get("plugins").and_then(Value::as_array);
+    let mut plugins = plugins.into_iter().flatten();
+    plugins.any(|plugin| kind(plugin).is_ok_and(|kind| kind.starts_with("multus")))
 }
 
 /// The types of the plugins that ours follows: the CNI in use.
@@ -166,25 +206,50 @@ pub fn primary_plugins(folder: &Folder, own: &str) -> Vec<String> {
 
 /// What has to change for the plugin to be in no configuration.
 pub fn removal(folder: &Folder, wanted: &Wanted) -> Vec<Change> {
-    let of_file = |(name, content): (&String, &Result<Vec<u8>, String>)| {
-        let remove = || Change::Remove { name: name.clone() };
-        if *name == wanted.own {
-            return Some(remove());
+    let of_file = |name: &String| {
+        if *name == wanted.own || name == STANDALONE {
+            return Some(Change::Remove { name: name.clone() });
         }
-        let mut list: Value = serde_json::from_slice(content.as_ref().ok()?).ok()?;
-        let plugins = list.get_mut("plugins")?.as_array_mut()?;
-        let before = plugins.len();
-        plugins.retain(|plugin| !is_ours(plugin));
-        match plugins.len() {
-            0 if before > 0 => Some(remove()),
-            left if left < before => Some(Change::Write {
-                name: name.clone(),
-                list,
-            }),
-            _ => None,
-        }
+        without(name, held(folder, name)?, is_ours)
     };
-    folder.iter().filter_map(of_file).collect()
+    folder.keys().filter_map(of_file).collect()
+}
+
+/// What has to change for only the entries of Istio's agent to remain. None while it has written none that is in force.
+pub fn superseded(folder: &Folder) -> Option<Vec<Change>> {
+    // Istio's plugin has the same type. Only its entry has this key.
+    let is_istios = |plugin: &Value| is_ours(plugin) && plugin.get("plugin_log_level").is_some();
+    let is_stale = |plugin: &Value| is_ours(plugin) && !is_istios(plugin);
+    let mut files = folder
+        .keys()
+        .filter_map(|name| Some((name, held(folder, name)?)));
+    let names_istio = |file: &Value| {
+        is_istios(file)
+            || file["plugins"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(is_istios))
+    };
+    let in_force = match held(folder, STANDALONE) {
+        Some(_) => files.clone().any(|(_, file)| names_istio(&file)),
+        None => names_istio(&files.next()?.1),
+    };
+    let of_file = |(name, file): (&String, Value)| match is_stale(&file) {
+        true => Some(Change::Remove { name: name.clone() }),
+        false => without(name, file, is_stale),
+    };
+    in_force.then(|| files.filter_map(of_file).collect())
+}
+
+/// The change that takes these plugins out of a list, if it has any.
+fn without(name: &str, mut list: Value, unwanted: impl Fn(&Value) -> bool) -> Option<Change> {
+    let plugins = list.get_mut("plugins")?.as_array_mut()?;
+    let (name, before) = (name.to_owned(), plugins.len());
+    plugins.retain(|plugin| !unwanted(plugin));
+    match plugins.len() {
+        left if left == before => None,
+        0 => Some(Change::Remove { name }),
+        _ => Some(Change::Write { name, list }),
+    }
 }
 
 /// The first file, other than ours, that a runtime can use, as a list.
@@ -231,7 +296,7 @@ fn list_of(name: &str, bytes: &[u8]) -> Result<Map<String, Value>, String> {
     });
     let name = object.get("name").cloned();
     let list = json!({
-        "cniVersion": known.unwrap_or_else(|| VERSIONS[0].into()),
+        "cniVersion": known.unwrap_or_else(|| LIST_VERSION.into()),
         // A lone plugin gives out addresses under its own name.
         "name": name.unwrap_or_else(|| LIST_NAME.into()),
         "plugins": [object],

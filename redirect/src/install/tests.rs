@@ -143,7 +143,7 @@ async fn what_others_change_is_put_back_at_once() {
         };
         let ours = match place {
             Place::Own => OWN,
-            Place::Chained => PRIMARY,
+            _ => PRIMARY,
         };
         let holds = |version: u32| {
             node.list(ours).is_some_and(|list| {

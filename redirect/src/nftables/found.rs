@@ -229,11 +229,11 @@ fn address(key: &[u8]) -> Option<IpAddr> {
     <[u8; 16]>::try_from(key).ok().map(IpAddr::from)
 }
 
-fn text(name: &std::ffi::CStr) -> String {
+pub(super) fn text(name: &std::ffi::CStr) -> String {
     name.to_string_lossy().into_owned()
 }
 
-fn reading(what: &'static str) -> impl Fn(ReplyError) -> NftError {
+pub(super) fn reading(what: &'static str) -> impl Fn(ReplyError) -> NftError {
     move |error| NftError::Read {
         what,
         cause: error.to_string(),

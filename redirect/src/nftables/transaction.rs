@@ -86,6 +86,31 @@ impl Transaction {
         self.note(start, || format!("deleting table {name}"));
     }
 
+    pub(super) fn delete_rule(&mut self, family: &Nfgenmsg, table: &str, chain: &str, handle: u64) {
+        let start = self.mark();
+        self.chain
+            .request()
+            .op_delrule_do(family)
+            .encode()
+            .push_table_bytes(table.as_bytes())
+            .push_chain_bytes(chain.as_bytes())
+            .push_handle(handle);
+        self.note(start, || {
+            format!("deleting a rule of chain {chain} of table {table}")
+        });
+    }
+
+    pub(super) fn delete_chain(&mut self, family: &Nfgenmsg, table: &str, chain: &str) {
+        let start = self.mark();
+        self.chain
+            .request()
+            .op_delchain_do(family)
+            .encode()
+            .push_table_bytes(table.as_bytes())
+            .push_name_bytes(chain.as_bytes());
+        self.note(start, || format!("deleting chain {chain} of table {table}"));
+    }
+
     pub(super) fn put_table(&mut self, table: &Table, put: Put) {
         self.add_table(table.name);
         if put == Put::Anew {
@@ -268,7 +293,7 @@ impl Transaction {
 
 /// Sends a batch, and returns the kernel's first refusal with the message that it quotes. On a socket of our own: a batch
 /// and all of its acknowledgements have to fit into the buffers at once, and those of the library hold some 250 steps.
-fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno, Vec<u8>)>> {
+pub(super) fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno, Vec<u8>)>> {
     let netlink = socket(
         AddressFamily::Netlink,
         SockType::Raw,

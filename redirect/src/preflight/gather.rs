@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use capture::Netns;
 use cluster::{Connection, RequestError};
 use http::Request;
 
@@ -29,6 +30,32 @@ pub(super) fn configurations(root: &Path, folder: &Path) -> Files {
         }
     }
     Ok(files)
+}
+
+/// What the node's network settings mean. The kernel shows those of the reader's network namespace.
+pub(super) fn sysctls(root: &Path, host_netns: Option<&Path>, files: &Files) -> Vec<Finding> {
+    let read = || {
+        let demux =
+            std::fs::read_to_string(below(root, "/proc/sys/net/ipv4/tcp_early_demux".as_ref()));
+        let findings = [
+            judge::connections(&connections(root)),
+            judge::security_groups(files, &demux.unwrap_or_default()),
+        ];
+        findings.into_iter().flatten().collect()
+    };
+    let Some(path) = host_netns else {
+        return read();
+    };
+    let entered = Netns::open(path).and_then(|netns| netns.enter(read));
+    entered.unwrap_or_else(|error| {
+        let says = format!("{}: {error}", path.display());
+        vec![Finding::bad(
+            "network namespace of the node",
+            Level::Failure,
+            says,
+            "HOST_NETNS of the agent",
+        )]
+    })
 }
 
 /// How full the kernel's table of connections is; None where it says nothing.

@@ -41,6 +41,14 @@ pub fn primary(files: &Files, place: Place, own: &str) -> Finding {
     };
     let plan = conflist::plan(&folder, &wanted);
     match plan.file {
+        Ok(file) if place == Place::Standalone => Finding::bad(
+            CHECK,
+            Level::Warning,
+            format!(
+                "{file} is called only for pods that name it; others are captured after they start"
+            ),
+            "annotate mesh pods with k8s.v1.cni.cncf.io/networks: default/istio-cni",
+        ),
         Ok(file) => {
             let primary = conflist::primary_plugins(&folder, own).join(", ");
             let is = match conflist::removal(&folder, &wanted).is_empty() {
@@ -80,6 +88,26 @@ pub fn connections(found: &Option<Connections>) -> Option<Finding> {
             says,
             "net.netfilter.nf_conntrack_max",
         ),
+    })
+}
+
+/// AWS VPC CNI: security groups for pods in strict mode route the kubelet's probes through the VPC. AWS requires
+/// `net.ipv4.tcp_early_demux=0` on such nodes, which tells them from those that only have the default mode.
+pub fn security_groups(files: &Files, tcp_early_demux: &str) -> Option<Finding> {
+    let lists = files.iter().flatten().filter_map(|(_, content)| {
+        serde_json::from_slice::<serde_json::Value>(content.as_ref().ok()?).ok()
+    });
+    let mut plugins =
+        lists.flat_map(|list| list["plugins"].as_array().cloned().unwrap_or_default());
+    let strict = plugins
+        .any(|plugin| plugin["type"] == "aws-cni" && plugin["podSGEnforcingMode"] != "standard");
+    (strict && tcp_early_demux.trim() == "0").then(|| {
+        Finding::bad(
+            "AWS VPC CNI",
+            Level::Warning,
+            "in strict mode, kubelet probes of pods with a security group pass through the VPC, which drops rewritten ones; tagged ones are untested",
+            "DaemonSet aws-node: POD_SECURITY_GROUP_ENFORCING_MODE=standard",
+        )
     })
 }
 
@@ -136,7 +164,8 @@ pub fn cilium(settings: &Map, probes: Mode) -> Vec<Finding> {
     let replaces = ["true", "strict"]
         .iter()
         .any(|value| is("kube-proxy-replacement", value));
-    let sockets = is("bpf-lb-sock", "true") || (replaces && !is("bpf-lb-sock", "false"));
+    // Kube-proxy replacement turns socket load balancing on, whatever `bpf-lb-sock` says.
+    let sockets = replaces || is("bpf-lb-sock", "true");
     if sockets && !is("bpf-lb-sock-hostns-only", "true") {
         findings.push(Finding::bad(
             CHECK,

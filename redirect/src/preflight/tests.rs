@@ -32,7 +32,7 @@ fn each_setting_of_a_cni_that_hinders_is_named() {
         (&[("enable-bpf-masquerade", "true")], &[MASQUERADE]),
         (&[("bpf-lb-sock", "true")], &[SOCKETS]),
         (&[replaced], &[SOCKETS]),
-        (&[replaced, ("bpf-lb-sock", "false")], &[]),
+        (&[replaced, ("bpf-lb-sock", "false")], &[SOCKETS]),
         (&[replaced, ("bpf-lb-sock-hostns-only", "true")], &[]),
         (
             &[
@@ -193,5 +193,24 @@ fn probes_are_rewritten_where_the_kernel_writes_no_tag() {
             false => Err("EPERM".to_owned()),
         });
         assert_eq!((mode, finding.level), expected, "{finding:?}");
+    }
+}
+
+#[test]
+fn strict_security_groups_for_pods_are_reported() {
+    for (kind, mode, demux, reported) in [
+        ("aws-cni", "strict", "0\n", true),
+        ("aws-cni", "strict", "1\n", false),
+        ("aws-cni", "standard", "0\n", false),
+        ("bridge", "strict", "0\n", false),
+    ] {
+        let list = serde_json::json!({"plugins": [{"type": kind, "podSGEnforcingMode": mode}]});
+        let files = Ok([(
+            "10-aws.conflist".to_owned(),
+            Ok(list.to_string().into_bytes()),
+        )]
+        .into());
+        let finding = judge::security_groups(&files, demux);
+        assert_eq!(finding.is_some(), reported, "{kind} {mode} {demux}");
     }
 }

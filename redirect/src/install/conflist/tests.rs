@@ -198,11 +198,11 @@ fn what_would_start_no_pod_or_not_be_asked_is_not_called_installed() {
         assert_eq!(refused.file, Err(Missing::Version { file, version }));
     }
     let second = plan(
-        &folder(&[("00-multus.conf", json!({"type": "multus"}))]),
+        &folder(&[("00-first.conf", json!({"type": "bridge"}))]),
         &wanted(Place::Own),
     );
     let text = second.file.unwrap_err().to_string();
-    assert!(text.contains("takes 00-multus.conf"), "{text}");
+    assert!(text.contains("takes 00-first.conf"), "{text}");
 }
 
 #[test]
@@ -250,4 +250,69 @@ fn only_names_that_runtimes_read_count() {
     ] {
         assert_eq!(is_configuration(name), counts, "{name}");
     }
+}
+
+#[test]
+fn a_list_of_version_0_3_0_is_followed() {
+    let mut azure = primary_list();
+    azure["cniVersion"] = "0.3.0".into();
+    let plan = plan(
+        &folder(&[("15-azure.conflist", azure.clone())]),
+        &wanted(Place::Own),
+    );
+    assert_eq!(plan.changes, [write(OWN, chained(azure))]);
+    assert_eq!(plan.file.unwrap(), OWN);
+}
+
+#[test]
+fn no_copy_of_multus_is_left_for_multus_to_delegate_to() {
+    for kind in ["multus", "multus-shim"] {
+        let multus = json!({"cniVersion": "0.3.1", "name": "multus", "type": kind});
+        let list = chained(
+            json!({"cniVersion": "0.3.1", "name": "multus", "plugins": [{"name": "multus", "type": kind}]}),
+        );
+        // Release 0.1.0 wrote the copy.
+        let before = folder(&[
+            ("00-multus.conf", multus),
+            (OWN, list.clone()),
+            ("10-calico.conflist", primary_list()),
+        ]);
+        let first = plan(&before, &wanted(Place::Own));
+        assert_eq!(first.file.unwrap(), "00-multus.conflist");
+        let after = made(before, &first.changes);
+        let names: Vec<_> = after.keys().collect();
+        assert_eq!(names, ["00-multus.conflist", "10-calico.conflist"]);
+        assert_eq!(held(&after, "00-multus.conflist"), Some(list));
+        assert_eq!(plan(&after, &wanted(Place::Own)).changes, []);
+    }
+}
+
+#[test]
+fn a_standalone_plugin_needs_no_primary_and_changes_no_other_file() {
+    let wanted = wanted(Place::Standalone);
+    for before in [folder(&[]), folder(&[("10-a.conflist", primary_list())])] {
+        let after = made(before.clone(), &plan(&before, &wanted).changes);
+        let file = held(&after, "istio-cni.conf").unwrap();
+        assert_eq!([&file["type"], &file["cniVersion"]], [PLUGIN, "0.3.1"]);
+        assert_eq!(plan(&after, &wanted).changes, []);
+        assert_eq!(made(after.clone(), &removal(&after, &wanted)), before);
+    }
+}
+
+#[test]
+fn our_entries_are_removed_only_once_istios_is_in_force() {
+    let ours = chained(primary_list());
+    let mut istios = ours.clone();
+    istios["plugins"][2]["plugin_log_level"] = "info".into();
+    let changes = |first: &Value, second: &Value| {
+        superseded(&folder(&[
+            (OWN, first.clone()),
+            ("10-a.conflist", second.clone()),
+        ]))
+    };
+    assert_eq!(changes(&ours, &istios), None);
+    assert_eq!(changes(&primary_list(), &ours), None);
+    assert_eq!(changes(&istios, &istios), Some(Vec::new()));
+    let stripped = write("10-a.conflist", primary_list());
+    assert_eq!(changes(&istios, &ours), Some(vec![stripped]));
 }

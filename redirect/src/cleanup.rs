@@ -1,0 +1,150 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `redirect cleanup`: removes this agent's rules, CNI configuration and state from a node that Istio's agent now serves.
+//!
+//! A mesh pod loses our rules only if Istio's are in force in it. If one pod keeps them, so does the node. The command
+//! can be repeated.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, bail, ensure};
+use capture::Netns;
+use capture::contract::NAT_TABLE;
+use clap::Parser;
+
+use crate::agent::host_path;
+use crate::agent_client::{AgentError, ask};
+use crate::istio_rules::{HOST_CHAINS, IstioRules, POD_CHAINS};
+use crate::memory::Memory;
+use crate::plan::{self, POD_TABLES, TAG_TABLE};
+use crate::rules::Family;
+use crate::{install, nftables, plugin_api, probes, processes, program};
+
+#[derive(Debug, Parser)]
+#[command(
+    name = "redirect cleanup",
+    about = "Removes this agent's rules and CNI configuration from a node that Istio's node agent now serves",
+    after_help = "The exit status is 0 if everything was removed, 1 if something was kept, 2 for a usage error."
+)]
+pub struct Arguments {
+    /// The agent's run directory, which Istio's agent now uses
+    #[arg(long, env = "CNI_AGENT_RUN_DIR", default_value = "/var/run/istio-cni")]
+    run_dir: PathBuf,
+    /// Where the node's files are
+    #[arg(long, env = "HOST_ROOT", default_value = "/")]
+    host_root: PathBuf,
+    /// The node's network namespace, if it is not our own
+    #[arg(long, env = "HOST_NETNS")]
+    host_netns: Option<PathBuf>,
+    /// The node's folder of network configurations; without it they are left unchanged
+    #[arg(long, env = "MOUNTED_CNI_NET_DIR")]
+    cni_net_dir: Option<PathBuf>,
+}
+
+/// Returns a summary of what was removed.
+///
+/// # Errors
+/// Names what was kept, and why.
+pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
+    let socket = arguments.run_dir.join(plugin_api::SOCKET);
+    let timeout = plugin_api::add_timeout(None);
+    match ask(&socket, "GET", plugin_api::STATUS, &[], timeout) {
+        // Istio's agent has no such path.
+        Err(AgentError::Refused { status: 404, .. }) => {}
+        Ok(_) | Err(AgentError::Refused { .. }) => bail!("Culvert's agent still runs on this node"),
+        Err(error) => bail!("Istio's agent must run on this node first: {error}"),
+    }
+    let host = match &arguments.host_netns {
+        Some(path) => Netns::open(path).with_context(|| path.display().to_string())?,
+        None => Netns::current().context("own network namespace")?,
+    };
+    let memory = Memory::open(&arguments.run_dir)?;
+    let summary = if host.enter(|| IstioRules::find(HOST_CHAINS))??.is_empty() {
+        // In its native nftables mode Istio uses the tables of our names, and deletes them when a pod leaves the mesh.
+        ensure!(
+            !host.enter(|| nftables::existing(&[NAT_TABLE]))??.is_empty(),
+            "Istio's agent has not installed its rules on the node"
+        );
+        host.enter(|| nftables::remove(&[TAG_TABLE]))??;
+        "the node has no iptables rules of Istio: the nftables tables stay for its native mode"
+            .to_owned()
+    } else {
+        let cleaned = clean_pods(pods(arguments, &memory, &host)?)?;
+        program::remove_host(&host).context("the node's rules")?;
+        format!("removed the rules of {cleaned} pods and of the node")
+    };
+    if let Some(net_dir) = &arguments.cni_net_dir {
+        install::remove_superseded(net_dir)?;
+    }
+    memory.erase()?;
+    probes::Key::erase(&arguments.run_dir).context("the probe key")?;
+    Ok(summary)
+}
+
+/// The network namespaces of the node's pods, with a name for messages.
+fn pods(
+    arguments: &Arguments,
+    memory: &Memory,
+    host: &Netns,
+) -> anyhow::Result<Vec<(String, Netns)>> {
+    let mut pods = BTreeMap::new();
+    let key = |netns: &Netns| (netns.id().dev, netns.id().ino);
+    let proc = host_path(&arguments.host_root, "/proc".as_ref());
+    let found = processes::of_pods(&proc, |_| true).with_context(|| proc.display().to_string())?;
+    for (uid, candidates) in found {
+        for candidate in candidates {
+            pods.insert(key(&candidate.netns), (uid.clone(), candidate.netns));
+        }
+    }
+    for sandbox in memory.load()?.0.into_values() {
+        // A pod that has ended has no namespace any more.
+        if let Ok(netns) = Netns::open(host_path(&arguments.host_root, &sandbox.netns))
+            && netns.id() == sandbox.netns_id()
+        {
+            let name = format!("{}/{}", sandbox.namespace, sandbox.name);
+            pods.insert(key(&netns), (name, netns));
+        }
+    }
+    pods.remove(&key(host));
+    Ok(pods.into_values().collect())
+}
+
+/// Returns how many pods had rules of ours.
+fn clean_pods(pods: Vec<(String, Netns)>) -> anyhow::Result<usize> {
+    let (mut cleaned, mut kept) = (0, Vec::new());
+    for (name, netns) in pods {
+        match clean_pod(&netns) {
+            Ok(changed) => cleaned += usize::from(changed),
+            Err(error) => kept.push(format!("pod {name} keeps its rules: {error:#}")),
+        }
+    }
+    ensure!(kept.is_empty(), "{}", kept.join("\n"));
+    Ok(cleaned)
+}
+
+fn clean_pod(netns: &Netns) -> anyhow::Result<bool> {
+    if netns.enter(|| nftables::existing(&POD_TABLES))??.is_empty() {
+        return Ok(false);
+    }
+    let istio = netns.enter(|| IstioRules::find(POD_CHAINS))??;
+    let left_mesh = netns.enter(|| nftables::is_empty_chain(NAT_TABLE, plan::OUTPUT))??;
+    if istio.is_empty() && left_mesh {
+        program::remove(netns)?;
+        return Ok(true);
+    }
+    let routable = |address: &IpAddr| match address {
+        IpAddr::V4(v4) => !v4.is_loopback(),
+        IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),
+    };
+    let addresses = netns.addresses()?.into_iter().filter(routable);
+    for family in addresses.map(Family::of).chain([Family::V4]) {
+        ensure!(
+            istio.in_force(family, "nat") && istio.in_force(family, "mangle"),
+            "Istio does not capture it ({family}); restart Istio's agent with AMBIENT_RECONCILE_POD_RULES_ON_STARTUP=true, or restart the pod"
+        );
+    }
+    // The ip rule and its route are Istio's too.
+    netns.enter(|| nftables::remove(&POD_TABLES))??;
+    Ok(true)
+}

@@ -1,0 +1,143 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The iptables rules of Istio's node agent: finds and deletes them, in the calling thread's network namespace. Blocking.
+//!
+//! Both backends and both families are covered, without the iptables program. Istio's native nftables mode needs nothing
+//! here: its tables have the names of ours, and [`crate::nftables::apply`] replaces them.
+
+mod legacy;
+
+use std::collections::BTreeSet;
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::Path;
+
+use capture::contract::{PROBE_SET_V4, PROBE_SET_V6};
+use capture::xtables::{self, Version};
+
+use crate::nftables::{NftError, compat};
+use crate::rules::Family;
+
+/// The chains of a pod. Sidecars have `ISTIO_OUTPUT` too, so only a table with the first one counts.
+pub const POD_CHAINS: &[&str] = &["ISTIO_PRERT", "ISTIO_OUTPUT"];
+/// The chain that rewrites the source of probes on the node.
+pub const HOST_CHAINS: &[&str] = &["ISTIO_POSTRT"];
+/// In the order of deletion: nothing is redirected once the marks are missing.
+const TABLES: [&str; 3] = ["nat", "mangle", "raw"];
+
+#[derive(Debug, thiserror::Error)]
+pub enum IptablesError {
+    #[error(transparent)]
+    Nft(#[from] NftError),
+    #[error("legacy iptables: {0}")]
+    Legacy(#[from] io::Error),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Backend {
+    Legacy,
+    Nft,
+}
+
+#[derive(Debug)]
+struct FoundTable {
+    name: &'static str,
+    family: Family,
+    backend: Backend,
+    /// Those of the chains that hold a rule and that a rule jumps to.
+    active: BTreeSet<String>,
+}
+
+/// The tables that hold Istio's chains.
+#[derive(Debug)]
+pub struct IstioRules {
+    chains: &'static [&'static str],
+    tables: Vec<FoundTable>,
+}
+
+impl IstioRules {
+    /// `chains` is [`POD_CHAINS`] or [`HOST_CHAINS`].
+    pub fn find(chains: &'static [&'static str]) -> Result<Self, IptablesError> {
+        let mut tables = Vec::new();
+        for family in [Family::V4, Family::V6] {
+            let legacy_tables = xtables::names(version(family))?;
+            for name in TABLES {
+                let mut found = vec![(Backend::Nft, compat::active(family, name, chains)?)];
+                if legacy_tables.iter().any(|table| table == name) {
+                    let table = xtables::read(version(family), name)?;
+                    let active = legacy::active(&table, version(family), chains)?;
+                    found.push((Backend::Legacy, active));
+                }
+                tables.extend(found.into_iter().filter_map(|(backend, active)| {
+                    Some(FoundTable {
+                        name,
+                        family,
+                        backend,
+                        active: active?,
+                    })
+                }));
+            }
+        }
+        Ok(Self { chains, tables })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.tables.is_empty()
+    }
+
+    /// Whether traffic of this family passes all of the chains in this table.
+    pub fn in_force(&self, family: Family, table: &str) -> bool {
+        self.tables.iter().any(|found| {
+            (found.family, found.name) == (family, table) && found.active.len() == self.chains.len()
+        })
+    }
+
+    /// Deletes the chains and the jumps to them, each table atomically. All other rules stay.
+    pub fn delete(&self) -> Result<(), IptablesError> {
+        for table in &self.tables {
+            match table.backend {
+                Backend::Nft => compat::delete(table.family, table.name, self.chains)?,
+                Backend::Legacy => {
+                    let version = version(table.family);
+                    let old = xtables::read(version, table.name)?;
+                    let new = legacy::without(&old, version, self.chains)?;
+                    xtables::replace(version, table.name, &old, &new)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the node's chain and its ipsets. `lock` is the node's `xtables.lock`: other programs, such as kube-proxy,
+    /// replace the same legacy table.
+    pub fn delete_from_host(&self, lock: &Path) -> Result<(), IptablesError> {
+        let mut backends = self.tables.iter().map(|table| table.backend);
+        let legacy = backends.any(|backend| backend == Backend::Legacy);
+        let _lock = if legacy { try_lock(lock)? } else { None };
+        self.delete()?;
+        for set in [PROBE_SET_V4, PROBE_SET_V6] {
+            compat::destroy_ipset(set)?;
+        }
+        Ok(())
+    }
+}
+
+/// None where no program has ever taken the lock.
+fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
+    let file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened.map_err(named)?,
+    };
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Err(named(io::Error::other("held by another program"))),
+        Err(TryLockError::Error(error)) => Err(named(error)),
+    }
+}
+
+fn version(family: Family) -> Version {
+    match family {
+        Family::V4 => Version::V4,
+        Family::V6 => Version::V6,
+    }
+}

@@ -1,0 +1,119 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Finds and removes user-defined chains in a table of legacy iptables. Pure.
+//!
+//! A table is a sequence of entries. An entry with the target `ERROR` starts a user-defined chain, which ends with an
+//! implicit `RETURN`; a last `ERROR` ends the table. A jump is a standard target whose verdict is an offset in the table.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+
+use capture::xtables::{Table, Version};
+
+/// Offsets in `struct xt_entry_target`.
+const TARGET_NAME: Range<usize> = 2..31;
+const TARGET_DATA: usize = 32;
+
+struct Entry<'a> {
+    bytes: Range<usize>,
+    /// The user-defined chain that it is part of.
+    chain: Option<&'a str>,
+    /// Where the verdict is stored, and the offset at which packets continue.
+    jump: Option<(usize, usize)>,
+}
+
+/// Those of `chains` that hold a rule and that a rule jumps to; None if the first of `chains` does not exist.
+pub(super) fn active(
+    table: &Table,
+    version: Version,
+    chains: &[&str],
+) -> io::Result<Option<BTreeSet<String>>> {
+    let entries = entries(table, version)?;
+    let size = |name| entries.iter().filter(|e| e.chain == Some(name)).count();
+    let targets = entries.iter().filter_map(|entry| target(&entries, entry));
+    let active = targets.filter(|name| chains.contains(name) && size(*name) > 2);
+    Ok((size(chains[0]) > 0).then(|| active.map(str::to_owned).collect()))
+}
+
+/// The table without these chains and the jumps to them.
+pub(super) fn without(table: &Table, version: Version, chains: &[&str]) -> io::Result<Table> {
+    let entries = entries(table, version)?;
+    let listed = |chain: Option<&str>| chain.is_some_and(|name| chains.contains(&name));
+    let (removed, kept): (Vec<_>, Vec<_>) = entries
+        .iter()
+        .partition(|entry| listed(entry.chain) || listed(target(&entries, entry)));
+    let moved = |offset: usize| {
+        let before = removed.iter().filter(|entry| entry.bytes.start < offset);
+        (offset - before.map(|entry| entry.bytes.len()).sum::<usize>()) as u32
+    };
+    let mut bytes = table.entries.clone();
+    for (verdict, to) in kept.iter().filter_map(|entry| entry.jump) {
+        bytes[verdict..verdict + 4].copy_from_slice(&moved(to).to_ne_bytes());
+    }
+    let rules = kept.iter().flat_map(|entry| &bytes[entry.bytes.clone()]);
+    Ok(Table {
+        valid_hooks: table.valid_hooks,
+        hook_entry: table.hook_entry.map(|offset| moved(offset as usize)),
+        underflow: table.underflow.map(|offset| moved(offset as usize)),
+        count: kept.len() as u32,
+        entries: rules.copied().collect(),
+    })
+}
+
+/// The other chain that an entry jumps to. A rule without a target continues in its own.
+fn target<'a>(entries: &[Entry<'a>], entry: &Entry<'_>) -> Option<&'a str> {
+    let (_, to) = entry.jump?;
+    let index = entries.binary_search_by_key(&to, |entry| entry.bytes.start);
+    let chain = entries[index.ok()?].chain?;
+    (entry.chain != Some(chain)).then_some(chain)
+}
+
+fn entries(table: &Table, version: Version) -> io::Result<Vec<Entry<'_>>> {
+    let (mut entries, mut start, mut chain) = (Vec::new(), 0, None);
+    while start < table.entries.len() {
+        let entry = entry(&table.entries, start, version, chain)
+            .ok_or_else(|| io::Error::other(format!("malformed entry at offset {start}")))?;
+        (start, chain) = (entry.bytes.end, entry.chain);
+        entries.push(entry);
+    }
+    Ok(entries)
+}
+
+fn entry<'a>(
+    table: &'a [u8],
+    start: usize,
+    version: Version,
+    chain: Option<&'a str>,
+) -> Option<Entry<'a>> {
+    // Of `target_offset` and `next_offset` in `struct ipt_entry` and `struct ip6t_entry`.
+    let offsets = match version {
+        Version::V4 => start + 88,
+        Version::V6 => start + 140,
+    };
+    let offset = |at: usize| {
+        let bytes = table.get(at..)?.first_chunk()?;
+        Some(start + usize::from(u16::from_ne_bytes(*bytes)))
+    };
+    let (target_start, end) = (offset(offsets)?, offset(offsets + 2)?);
+    let target = table.get(target_start..end)?;
+    let data = target.get(TARGET_DATA..)?;
+    let mut entry = Entry {
+        bytes: start..end,
+        chain,
+        jump: None,
+    };
+    match text(&target[TARGET_NAME]) {
+        "ERROR" => entry.chain = Some(text(data)),
+        "" => {
+            let to = usize::try_from(i32::from_ne_bytes(*data.first_chunk()?));
+            entry.jump = to.ok().map(|to| (target_start + TARGET_DATA, to));
+        }
+        _ => {}
+    }
+    Some(entry)
+}
+
+fn text(bytes: &[u8]) -> &str {
+    let name = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
+    str::from_utf8(name).unwrap_or("?")
+}
