@@ -17,6 +17,9 @@ pub const WAYPOINT_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.Waypoi
 /// Type URL of [`telemetry::ConnectionLogs`] resources.
 pub const CONNECTION_LOGS_TYPE_URL: &str = "type.googleapis.com/culvert.telemetry.ConnectionLogs";
 
+/// Prefix of the type URLs that only Culvert's control plane serves.
+pub const CULVERT_TYPE_URL_PREFIX: &str = "type.googleapis.com/culvert.";
+
 macro_rules! package {
     ($(#[$doc:meta])* $module:ident = $package:literal) => {
         $(#[$doc])*

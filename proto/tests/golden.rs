@@ -275,9 +275,10 @@ fn security_authorization() {
             }],
             dry_run: true,
             extensions: vec![extension()],
+            peer_only: true,
         },
         "0a 01 6e | 12 01 73 | 18 02 | 20 01 | 2a 07 0a 05 12 03 4a 01 50 | 30 01 |
-         3a 03 0a 01 65",
+         3a 03 0a 01 65 | c8 3e 01",
     );
     assert_eq!(
         [
@@ -542,8 +543,11 @@ fn ads_state_of_the_world_messages() {
             canary: true,
             type_url: text("t"),
             nonce: text("o"),
+            control_plane: Some(ads::ControlPlane {
+                identifier: text("c"),
+            }),
         },
-        "0a 01 76 | 12 06 0a 01 74 12 01 01 | 18 01 | 22 01 74 | 2a 01 6f",
+        "0a 01 76 | 12 06 0a 01 74 12 01 01 | 18 01 | 22 01 74 | 2a 01 6f | 32 03 0a 01 63",
     );
 }
 

@@ -164,6 +164,7 @@ mod tests {
             action: Action::Deny,
             rules: vec![],
             enforcement: Enforcement::Enforced,
+            sources: mesh::policy::Sources::default(),
         })
     }
 

@@ -16,7 +16,8 @@ use std::sync::Arc;
 use spiffe::SpiffeId;
 
 use crate::policy::{
-    Action, Clause, Enforcement, Match, Policy, Rule, ServiceAccountMatch, StringMatch, Values,
+    Action, Clause, Enforcement, Match, Policy, Rule, ServiceAccountMatch, Sources, StringMatch,
+    Values,
 };
 
 /// The policies that concern one workload.
@@ -309,6 +310,12 @@ fn matching<'p>(policy: &'p Policy, connection: &Connection<'_>) -> Option<(&'p 
     let doubt = match policy.action {
         Action::Allow => Doubt::NeverMatches,
         Action::Deny => Doubt::Matches,
+    };
+    let connection = &Connection {
+        caller: connection
+            .caller
+            .filter(|_| policy.sources == Sources::PeerAndCaller),
+        ..*connection
     };
     let (index, rule) = policy
         .rules

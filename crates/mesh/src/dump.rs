@@ -174,6 +174,9 @@ impl Serialize for Policy {
         map.put("action", &self.action)?;
         map.put("rules", &self.rules)?;
         map.put("dryRun", &(self.enforcement == Enforcement::DryRun))?;
+        if self.sources == crate::policy::Sources::Peer {
+            map.put("peerOnly", &true)?;
+        }
         map.end()
     }
 }

@@ -304,6 +304,7 @@ fn policy(entry: PolicyEntry) -> Policy {
         scope: entry.scope,
         action: entry.action,
         rules: rules.collect(),
+        sources: crate::policy::Sources::default(),
         enforcement: if entry.dry_run {
             Enforcement::DryRun
         } else {

@@ -30,6 +30,8 @@ pub struct Policy {
     pub rules: Vec<Rule>,
     /// Whether it is evaluated and logged only.
     pub enforcement: Enforcement,
+    /// Whose identity its source conditions see.
+    pub sources: Sources,
 }
 
 impl Policy {
@@ -88,6 +90,16 @@ pub enum Action {
     Allow,
     /// It must not.
     Deny,
+}
+
+/// Whose identity a policy's source conditions see on a connection from the destination's waypoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub enum Sources {
+    /// The waypoint's, and that of the client that it reports.
+    #[default]
+    PeerAndCaller,
+    /// Only the waypoint's, as in Istio's ztunnel.
+    Peer,
 }
 
 /// Whether a policy has effect.

@@ -227,6 +227,7 @@ async fn an_endpoint_in_the_mesh_is_not_reached_past_its_l4_policies() {
             }],
         }],
         enforcement: Enforcement::Enforced,
+        sources: mesh::policy::Sources::default(),
     };
     world
         .state

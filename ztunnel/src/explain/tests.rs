@@ -65,6 +65,7 @@ fn policy(name: &str, action: Action, principal: Option<&str>) -> Policy {
             clauses: vec![Clause { matches: vec![m] }],
         }],
         enforcement: Enforcement::Enforced,
+        sources: mesh::policy::Sources::default(),
     }
 }
 

@@ -26,6 +26,7 @@ fn policy_of_rules(name: &str, action: Action, rules: Vec<Rule>) -> Arc<Policy> 
         action,
         rules,
         enforcement: Enforcement::Enforced,
+        sources: Sources::default(),
     })
 }
 
@@ -386,7 +387,12 @@ fn strict_mode_denies_plaintext_and_lets_the_mesh_pass() {
 /// What a match makes of the waypoint `gate/wp` alone, and where it speaks for `front/web`.
 #[track_caller]
 fn check_caller(m: Match, alone: bool, spoken_for: bool) {
-    let set = set(&[policy("p", Action::Allow, &[m])]);
+    let policy = policy("p", Action::Allow, &[m]);
+    let peer_only = set(&[Arc::new(Policy {
+        sources: Sources::Peer,
+        ..(*policy).clone()
+    })]);
+    let set = set(&[policy]);
     let waypoint = "spiffe://cluster.local/ns/gate/sa/wp".parse().unwrap();
     let web: SpiffeId = WEB.parse().unwrap();
     let connection = connection(Some(&waypoint));
@@ -396,6 +402,7 @@ fn check_caller(m: Match, alone: bool, spoken_for: bool) {
         ..connection
     };
     assert_eq!(authorize(&set, &spoken).is_allowed(), spoken_for);
+    assert_eq!(authorize(&peer_only, &spoken).is_allowed(), alone);
 }
 
 #[test]

@@ -39,6 +39,11 @@ fn convert(wire: wire::Authorization) -> Result<Policy, Fault> {
         } else {
             Enforcement::Enforced
         },
+        sources: if wire.peer_only {
+            crate::policy::Sources::Peer
+        } else {
+            crate::policy::Sources::PeerAndCaller
+        },
         name: wire.name.into(),
         namespace: wire.namespace.into(),
     })

@@ -50,6 +50,7 @@ fn policy(namespace: &str, name: &str, scope: PolicyScope) -> Policy {
         action: Action::Allow,
         rules: vec![],
         enforcement: Enforcement::Enforced,
+        sources: crate::policy::Sources::default(),
     }
 }
 
