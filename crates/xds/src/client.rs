@@ -5,20 +5,24 @@
 //! for the observer, and word of the first complete state. It holds no opinion on
 //! resources; whatever goes wrong costs at most the stream, and the next stream
 //! resumes from what is held.
+//!
+//! Culvert's own types are requested only while the control plane may be Culvert's. istiod ends a stream that requests
+//! them, or, in its root namespace, reports all their resources as removed. Their resources are kept meanwhile.
 
 use std::fmt;
 use std::pin::Pin;
 use std::task::Poll;
-use std::time::Duration;
 
 use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse, Node};
 use rand::RngExt;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::{Body as HttpBody, Bytes, StdError};
 use tonic::{Code, Status};
 
+use crate::backoff::{Backoff, Progress};
 use crate::call::Call;
 use crate::demand::{Batch, Demand};
 use crate::reading::{Read, Reading};
@@ -28,8 +32,6 @@ use crate::subscription::{
 
 /// Replies that may wait for a control plane that does not read.
 const REPLIES_IN_FLIGHT: usize = 16;
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(15);
 
 /// A boxed future that may move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -91,6 +93,30 @@ impl Termination {
     }
 }
 
+/// Which implementation a response came from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ControlPlane {
+    /// It serves Culvert's own types.
+    Culvert,
+    /// Another one, such as istiod.
+    Other,
+}
+
+impl ControlPlane {
+    /// Every release of Culvert's control plane sends a hexadecimal version, or none. istiod sends a date.
+    fn of(response: &DeltaDiscoveryResponse) -> Self {
+        let mut version = response.system_version_info.bytes();
+        match version.all(|byte| byte.is_ascii_hexdigit()) {
+            true => Self::Culvert,
+            false => Self::Other,
+        }
+    }
+
+    fn serves(self, type_url: &str) -> bool {
+        self == Self::Culvert || !type_url.starts_with(proto::CULVERT_TYPE_URL_PREFIX)
+    }
+}
+
 /// Counts what happens, for metrics.
 pub trait Observer: Send {
     /// A stream ended, or could not be opened.
@@ -99,6 +125,8 @@ pub trait Observer: Send {
     fn message(&mut self, type_url: &str, bytes: usize);
     /// So many resources of a response of this type were refused.
     fn refused(&mut self, type_url: &str, resources: usize);
+    /// The control plane turned out to be another implementation than before.
+    fn control_plane(&mut self, _now: ControlPlane) {}
 }
 
 /// What observers hear instead of a type that was not subscribed to, which may be any text.
@@ -118,6 +146,8 @@ pub struct Client<C, O = ()> {
     subscribers: Vec<Subscriber>,
     observer: O,
     synced: watch::Sender<bool>,
+    /// As of the latest response.
+    control_plane: ControlPlane,
 }
 
 struct Subscriber {
@@ -159,6 +189,7 @@ impl<C, O: Observer> Client<C, O> {
             subscribers,
             observer,
             synced,
+            control_plane: ControlPlane::Culvert,
         }
     }
 
@@ -180,7 +211,9 @@ impl<C, O: Observer> Client<C, O> {
     {
         let mut backoff = Backoff::default();
         loop {
-            let end = match (self.connect)().await {
+            let connected = (self.connect)().await;
+            let opened = Instant::now();
+            let end = match connected {
                 Ok(service) => self.stream(service).await,
                 Err(error) => StreamEnd {
                     why: Termination::ConnectionError,
@@ -189,7 +222,8 @@ impl<C, O: Observer> Client<C, O> {
                 },
             };
             self.observer.terminated(end.why);
-            let pause = backoff.after(end.progress, rand::rng().random_range(0.0..1.0));
+            let random = rand::rng().random_range(0.0..1.0);
+            let pause = backoff.after(end.progress, opened.elapsed(), random);
             tracing::warn!(reason = end.why.label(), detail = %end.detail, ?pause, "xDS stream ended");
             tokio::time::sleep(pause).await;
         }
@@ -204,8 +238,8 @@ impl<C, O: Observer> Client<C, O> {
         <S::ResponseBody as HttpBody>::Error: Into<StdError> + Send,
     {
         let (requests, outgoing) = mpsc::channel(self.subscribers.len() + REPLIES_IN_FLIGHT);
-        for subscriber in &self.subscribers {
-            let request = subscriber.open(&self.node);
+        let mut deferred: Vec<_> = (0..self.subscribers.len()).collect();
+        for request in self.subscribe(&mut deferred) {
             requests
                 .try_send(request)
                 .expect("the queue holds a request per subscription");
@@ -266,9 +300,43 @@ impl<C, O: Observer> Client<C, O> {
                 }
             };
             progress = Progress::Responses;
+            self.identify(&response);
+            if !self.control_plane.serves(&response.type_url) {
+                continue;
+            }
             let reply = self.respond(response, std::mem::take(&mut parts));
-            // Nobody reads replies any more: the end of the responses will say why.
-            let _ = requests.send(reply).await;
+            for request in std::iter::once(reply).chain(self.subscribe(&mut deferred)) {
+                // Nobody reads replies any more: the end of the responses will say why.
+                let _ = requests.send(request).await;
+            }
+        }
+    }
+
+    /// The first requests of those `deferred` subscribers that the control plane serves; the others stay deferred.
+    fn subscribe(&self, deferred: &mut Vec<usize>) -> Vec<DeltaDiscoveryRequest> {
+        let served = deferred.extract_if(.., |at| {
+            let type_url = self.subscribers[*at].subscription.type_url();
+            self.control_plane.serves(type_url)
+        });
+        served
+            .map(|at| self.subscribers[at].open(&self.node))
+            .collect()
+    }
+
+    fn identify(&mut self, response: &DeltaDiscoveryResponse) {
+        let now = ControlPlane::of(response);
+        if now == std::mem::replace(&mut self.control_plane, now) {
+            return;
+        }
+        self.observer.control_plane(now);
+        match now {
+            ControlPlane::Culvert => {
+                tracing::info!("control plane is Culvert's again, requesting all xDS types");
+            }
+            ControlPlane::Other => tracing::warn!(
+                version = response.system_version_info,
+                "control plane is not Culvert's: waypoint and access log configuration is kept, but no longer updated"
+            ),
         }
     }
 
@@ -400,15 +468,6 @@ struct StreamEnd {
     progress: Progress,
 }
 
-/// Whether a stream was of use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Progress {
-    /// No response arrived.
-    Nothing,
-    /// At least one did.
-    Responses,
-}
-
 fn classify(status: &Status) -> Termination {
     let went_away = match status.code() {
         Code::Unknown | Code::Cancelled | Code::DeadlineExceeded => true,
@@ -443,54 +502,9 @@ fn describe(status: &Status) -> String {
     text
 }
 
-/// Pauses between streams: doubled while nothing comes of them, started over by a
-/// stream that was of use. A control plane that closes each stream at once is so
-/// met with patience however it words it.
-struct Backoff {
-    next: Duration,
-}
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self { next: BACKOFF_MIN }
-    }
-}
-
-impl Backoff {
-    /// The pause before the next stream. `random` from 0 to 1 takes off up to half
-    /// of it, so that the nodes of a cluster do not come back all at once.
-    fn after(&mut self, progress: Progress, random: f64) -> Duration {
-        if progress == Progress::Responses {
-            self.next = BACKOFF_MIN;
-        }
-        let pause = self.next;
-        self.next = (self.next * 2).min(BACKOFF_MAX);
-        pause.mul_f64(1.0 - random.clamp(0.0, 1.0) / 2.0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn backoff_doubles_to_its_cap_and_starts_over_after_a_useful_stream() {
-        let mut backoff = Backoff::default();
-        let pauses: Vec<_> = (0..13)
-            .map(|_| backoff.after(Progress::Nothing, 0.0))
-            .collect();
-        assert_eq!(pauses[0], Duration::from_millis(10));
-        assert_eq!(pauses[1], Duration::from_millis(20));
-        assert_eq!(pauses[10], Duration::from_millis(10_240));
-        assert_eq!(pauses[11], BACKOFF_MAX);
-        assert_eq!(pauses[12], BACKOFF_MAX);
-        assert_eq!(backoff.after(Progress::Responses, 0.0), BACKOFF_MIN);
-        assert_eq!(
-            backoff.after(Progress::Nothing, 1.0),
-            BACKOFF_MIN,
-            "half of 20 ms"
-        );
-    }
 
     #[test]
     fn endings_are_told_apart() {

@@ -1,16 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The metrics of a client, under the names that Istio's proxies give them.
 
-use crate::client::{Observer, Termination};
+use crate::client::{ControlPlane, Observer, Termination};
 
 const TERMINATIONS: &str = "istio_xds_connection_terminations_total";
 const MESSAGES: &str = "istio_xds_message_total";
 const BYTES: &str = "istio_xds_message_bytes_total";
 const REFUSED: &str = "culvert_xds_resources_refused_total";
+const FOREIGN: &str = "culvert_xds_foreign_control_plane";
 
 /// Counts streams, responses and refused resources, wherever the process records its metrics.
 #[derive(Debug)]
-pub struct Counted(());
+pub struct Counted {
+    /// Held, so that the series does not expire.
+    foreign: metrics::Gauge,
+}
 
 impl Counted {
     /// Describes what is counted; the process's recorder is to be there already.
@@ -26,7 +30,13 @@ impl Counted {
         ] {
             metrics::describe_counter!(name, help);
         }
-        Self(())
+        metrics::describe_gauge!(
+            FOREIGN,
+            "1 while the control plane does not serve Culvert's own xDS types"
+        );
+        Self {
+            foreign: metrics::gauge!(FOREIGN),
+        }
     }
 }
 
@@ -37,6 +47,10 @@ impl Default for Counted {
 }
 
 impl Observer for Counted {
+    fn control_plane(&mut self, now: ControlPlane) {
+        self.foreign.set(u8::from(now == ControlPlane::Other));
+    }
+
     fn terminated(&mut self, why: Termination) {
         metrics::counter!(TERMINATIONS, "reason" => why.label()).increment(1);
     }

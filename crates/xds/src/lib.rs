@@ -28,11 +28,12 @@ pub use counted::Counted;
 mod demand;
 pub use demand::{Demand, MAX_KEYS, TooManyKeys};
 
+mod backoff;
 mod call;
 mod reading;
 
 mod client;
-pub use client::{BoxFuture, Client, Handler, Observer, Termination};
+pub use client::{BoxFuture, Client, ControlPlane, Handler, Observer, Termination};
 
 #[doc(hidden)]
 pub mod fuzzing;

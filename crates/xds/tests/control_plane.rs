@@ -22,6 +22,7 @@ use xds::{Client, Demand, Handler, Observer, Rejection, Resource, Termination};
 
 const PODS: &str = "type.example/Pod";
 const RULES: &str = "type.example/Rule";
+const ROUTES: &str = "type.googleapis.com/culvert.example.Route";
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// One accepted stream, in the test's hands.
@@ -169,6 +170,10 @@ impl Harness {
 
     /// With pods asked for by key, where there is a demand.
     async fn start_with(demand: Option<Demand>) -> Self {
+        Self::subscribed_to(&[PODS, RULES], demand).await
+    }
+
+    async fn subscribed_to(types: &[&'static str], demand: Option<Demand>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (accepted, streams) = mpsc::channel(8);
@@ -200,7 +205,7 @@ impl Harness {
             id: "ztunnel~test".into(),
             ..Default::default()
         };
-        let handlers = vec![recorder(PODS), recorder(RULES)];
+        let handlers = types.iter().copied().map(recorder).collect();
         let client = Client::new(connect, node, handlers, counts.clone());
         let synced = client.synced();
         Self {
@@ -507,4 +512,47 @@ async fn a_response_that_is_applied_in_parts_is_answered_and_held_as_one() {
     drop(stream);
     let (_stream, pods, _) = harness.accept().await;
     assert_eq!(versions(&pods).len(), 2998);
+}
+
+#[tokio::test]
+async fn own_types_are_kept_and_not_requested_under_istiod_and_resume_under_culvert() {
+    let from = |version: &str, response| DeltaDiscoveryResponse {
+        system_version_info: version.into(),
+        ..response
+    };
+    let istiod = "2026-01-01T00:00:00Z/7";
+    let mut harness = Harness::subscribed_to(&[PODS, RULES, ROUTES], None).await;
+    let (mut stream, ..) = harness.accept().await;
+    assert_eq!(stream.request().await.type_url, ROUTES);
+    let route = response(ROUTES, "n1", &[("route", "1", "x")], &[]);
+    stream.send(from("1f", route)).await;
+    assert_eq!(stream.request().await.response_nonce, "n1");
+    drop(stream);
+
+    // istiod removes what it does not know, or ends the stream.
+    let (mut stream, ..) = harness.accept().await;
+    assert_eq!(stream.request().await.type_url, ROUTES);
+    stream
+        .send(from(istiod, response(ROUTES, "n2", &[], &["route"])))
+        .await;
+    stream.fail(Status::permission_denied("restricted")).await;
+
+    let (mut stream, ..) = harness.accept().await;
+    for nonce in ["n3", "n4"] {
+        stream
+            .send(from(istiod, response(PODS, nonce, &[], &[])))
+            .await;
+        assert_eq!(stream.request().await.response_nonce, nonce);
+    }
+    drop(stream);
+
+    let (mut stream, ..) = harness.accept().await;
+    stream
+        .send(from("20", response(PODS, "n5", &[], &[])))
+        .await;
+    assert_eq!(stream.request().await.response_nonce, "n5");
+    let routes = stream.request().await;
+    assert_eq!(routes.type_url, ROUTES);
+    assert_eq!(versions(&routes), [("route", "1")]);
+    assert_eq!(harness.log(), ["+route@1"]);
 }
