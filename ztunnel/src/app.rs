@@ -54,6 +54,8 @@ const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
 
 /// Runs until a signal or the admin port ends it, or until another process has taken over and nothing is left to carry.
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
+    config.warnings.log();
+    config.key_exchange.install()?;
     let own = capture::Netns::current().context("cannot open the own network namespace")?;
     check_kernel(&own, &config)?;
     let metrics = Metrics::default();

@@ -9,6 +9,7 @@ mod dns;
 mod proxy_config;
 mod read;
 mod variables;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use identity::RootSource;
+use identity::tls::KeyExchange;
 use ops::logging::LogConfig;
 use ops::program;
 use ops::variables::Reader;
@@ -25,6 +27,7 @@ pub use ops::variables::{ConfigError, Mistake};
 pub use self::dns::{Dns, DnsListen};
 use self::proxy_config::ProxyConfig;
 pub use self::variables::{REFUSED, VARIABLES};
+pub use self::warnings::Warnings;
 
 /// What the process was started with; parsing has no other input.
 pub struct Sources {
@@ -58,6 +61,8 @@ pub struct Config {
     pub same_node: SameNode,
     pub tcp: Tcp,
     pub hbone: hbone::Config,
+    pub key_exchange: KeyExchange,
+    pub warnings: Warnings,
     pub baggage: Baggage,
     pub decisions: DecisionLog,
     /// Connections a pod may have; none: a share of what the descriptors allow.
@@ -271,6 +276,7 @@ impl Config {
         let inpod = read::inpod(&mut reader);
         let dns = dns::dns(&mut reader, &node.metadata);
         let following = read::following(&mut reader, xds.as_ref(), dns.as_ref());
+        let mut warnings = Warnings::default();
         let config = Self {
             node,
             xds,
@@ -293,31 +299,29 @@ impl Config {
             dns,
             resolv_conf: reader.text_with_default("RESOLV_CONF").into(),
             same_node: read::same_node(&mut reader),
-            tcp: read::tcp(&mut reader),
-            hbone: read::hbone(&mut reader),
+            tcp: read::tcp(&mut reader, &mut warnings),
+            hbone: read::hbone(&mut reader, &mut warnings),
             baggage: reader.either(
                 "ENABLE_RESPONSE_BAGGAGE",
                 Baggage::Exchanged,
                 Baggage::SentOnly,
             ),
-            decisions: reader.either(
-                "AUTHZ_POLICY_INFO_LOGGING",
-                DecisionLog::Info,
-                DecisionLog::Debug,
-            ),
+            key_exchange: read::key_exchange(&mut reader, &mut warnings),
+            decisions: read::decisions(&mut reader, &mut warnings),
             connections_per_pod: Some(reader.number("MAX_CONNECTIONS_PER_POD"))
                 .filter(|most| *most > 0),
             half_open_tunnels_per_pod: reader
                 .number_within("MAX_HALF_OPEN_TUNNELS_PER_POD", 1..=1_000_000),
             drain_deadline: read::drain_deadline(&mut reader),
             workers: read::workers(&mut reader, &proxy_config, sources.cpus),
-            log: read::log(&mut reader),
+            log: read::log(&mut reader, &mut warnings),
             ports: Ports {
                 admin: proxy_config.admin_port,
                 stats: proxy_config.stats_port,
                 readiness: 15021,
             },
             effective: BTreeMap::new(),
+            warnings,
         };
         let effective = reader.finish()?;
         Ok(Self {

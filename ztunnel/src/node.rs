@@ -15,6 +15,7 @@ pub fn node(config: &Node) -> ads::Node {
         ("NAMESPACE", namespace.into()),
         ("INSTANCE_IPS", address.into()),
         ("NODE_NAME", name.into()),
+        ("CULVERT_VERSION", env!("CARGO_PKG_VERSION").into()),
     ];
     let itself = (address, pod, namespace);
     xds::node("ztunnel", itself, fixed, &config.metadata)

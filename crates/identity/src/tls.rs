@@ -10,7 +10,7 @@
 pub mod fuzzing;
 mod reason;
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use rustls::client::Resumption;
@@ -86,24 +86,51 @@ pub enum PeerRefused {
     },
 }
 
-/// The cryptography of the mesh: AES-GCM, the 256-bit suite first, and the hybrid
-/// post-quantum group offered before X25519 and P-256.
-pub fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+/// Which key exchange groups a process offers and accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum KeyExchange {
+    /// The hybrid post-quantum group first, then X25519 and P-256.
+    #[default]
+    Any,
+    /// X25519MLKEM768 only.
+    PostQuantum,
+}
+
+static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
+
+/// The key exchange groups of the process were already in use.
+#[derive(Debug, thiserror::Error)]
+#[error("the TLS key exchange groups must be set before the first use of TLS")]
+pub struct ProviderInUse;
+
+impl KeyExchange {
+    /// Applies to every configuration that [`provider`] is used for in this process.
+    ///
+    /// # Errors
+    /// When [`provider`] was called before.
+    pub fn install(self) -> Result<(), ProviderInUse> {
+        PROVIDER.set(self.provider()).map_err(|_| ProviderInUse)
+    }
+
+    fn provider(self) -> Arc<CryptoProvider> {
+        let mut kx_groups = vec![aws_lc_rs::kx_group::X25519MLKEM768];
+        if self == Self::Any {
+            kx_groups.extend([aws_lc_rs::kx_group::X25519, aws_lc_rs::kx_group::SECP256R1]);
+        }
         Arc::new(CryptoProvider {
             cipher_suites: vec![
                 aws_lc_rs::cipher_suite::TLS13_AES_256_GCM_SHA384,
                 aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256,
             ],
-            kx_groups: vec![
-                aws_lc_rs::kx_group::X25519MLKEM768,
-                aws_lc_rs::kx_group::X25519,
-                aws_lc_rs::kx_group::SECP256R1,
-            ],
+            kx_groups,
             ..aws_lc_rs::default_provider()
         })
-    });
-    Arc::clone(&PROVIDER)
+    }
+}
+
+/// The cryptography of the mesh: AES-GCM, the 256-bit suite first, and the groups of the installed [`KeyExchange`].
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::clone(PROVIDER.get_or_init(|| KeyExchange::default().provider()))
 }
 
 /// What two ends of the mesh agree on, as both prefer it, in words.

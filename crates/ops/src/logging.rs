@@ -210,6 +210,23 @@ fn merged(filter: &str, more: &str) -> String {
     items.join(",")
 }
 
+/// Rewrites each bare target of a `RUST_LOG` value as `target=trace`, which is what it means to Istio's ztunnel.
+pub fn with_levels(filter: &str) -> String {
+    let item = |item: &str| match item.trim() {
+        bare if !bare.is_empty() && !bare.contains('=') && !is_level(bare) => {
+            format!("{bare}=trace")
+        }
+        _ => item.to_owned(),
+    };
+    filter.split(',').map(item).collect::<Vec<_>>().join(",")
+}
+
+fn is_level(word: &str) -> bool {
+    let levels = ["off", "error", "warn", "info", "debug", "trace"];
+    let numbers = ["0", "1", "2", "3", "4", "5"];
+    numbers.contains(&word) || levels.contains(&word.to_ascii_lowercase().as_str())
+}
+
 /// A bare word that is no level would silently mean "this target, everything": refuse it.
 fn parse_filter(always: &str, text: &str) -> Result<EnvFilter, LogError> {
     let refuse = |problem: String| LogError::Filter {
@@ -222,8 +239,7 @@ fn parse_filter(always: &str, text: &str) -> Result<EnvFilter, LogError> {
     }
     for item in items() {
         let level = item.rsplit('=').next().unwrap_or(item);
-        let known = ["off", "error", "warn", "info", "debug", "trace"];
-        if !known.contains(&level.to_ascii_lowercase().as_str()) {
+        if !is_level(level) {
             return Err(refuse(format!(
                 "{item:?} does not end in a level: off, error, warn, info, debug or trace"
             )));

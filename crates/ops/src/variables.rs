@@ -10,6 +10,9 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
+/// The longest duration: the most milliseconds that 64 bits hold.
+const MAX_SECONDS: f64 = u64::MAX as f64 / 1_000.0;
+
 /// One variable of the environment.
 pub struct Variable {
     /// Its name; a `*` at the end stands for all that begin so.
@@ -199,17 +202,6 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Makes any value a mistake.
-    pub fn refuse_when_set(&mut self, name: &str, reason: &str) {
-        if self
-            .variables
-            .get(name)
-            .is_some_and(|given| !given.is_empty())
-        {
-            self.mistake(name, reason);
-        }
-    }
-
     /// Makes every other value a mistake.
     pub fn one_of(&mut self, name: &str, allowed: &[&str]) {
         if let Some(given) = self.variables.get(name)
@@ -375,35 +367,47 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// `5s`, `24h`, `1h30m`, `500ms`: numbers each with a unit.
+/// A duration as Istio's ztunnel reads it: `60` (seconds), `5min`, `1h 30m`, `1.5h`, `1m+30`, `60*60`.
 fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || "is not a duration such as 500ms, 5s, 10m or 24h".to_owned();
-    let mut rest = text.trim();
-    let mut total = Duration::ZERO;
+    let product = |term: &str| {
+        let mut factors = term.split('*').map(seconds);
+        factors.try_fold(1.0, |product, factor| Some(product * factor?))
+    };
+    let total: Option<f64> = text.to_lowercase().split('+').map(product).sum();
+    total
+        .filter(|seconds| *seconds <= MAX_SECONDS)
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+        .ok_or_else(|| "is not a duration such as 500ms, 5s, 10m or 24h".to_owned())
+}
+
+/// The sum of numbers with units; the last number may have none.
+fn seconds(text: &str) -> Option<f64> {
+    const DAY: f64 = 86_400.0;
+    let is_number = |c: char| c.is_ascii_digit() || c == '.';
+    let mut rest = Some(text.trim()).filter(|text| !text.is_empty())?;
+    let mut total = 0.0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
-        let number: u64 = rest[..digits].parse().map_err(|_| wrong())?;
-        rest = &rest[digits..];
-        let unit = rest
-            .find(|c: char| c.is_ascii_digit())
-            .unwrap_or(rest.len());
-        let milliseconds: u64 = match &rest[..unit] {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            _ => return Err(wrong()),
+        let (number, tail) = rest.split_at(rest.find(|c| !is_number(c)).unwrap_or(rest.len()));
+        let (unit, tail) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));
+        let unit = match unit.trim() {
+            "y" | "year" | "years" => 365.0 * DAY,
+            "mon" | "month" | "months" => 30.0 * DAY,
+            "w" | "week" | "weeks" => 7.0 * DAY,
+            "d" | "day" | "days" => DAY,
+            "h" | "hr" | "hour" | "hours" => 3_600.0,
+            "m" | "min" | "minute" | "minutes" => 60.0,
+            "s" | "sec" | "second" | "seconds" => 1.0,
+            "" if tail.is_empty() => 1.0,
+            "ms" | "msec" | "millisecond" | "milliseconds" => 1e-3,
+            "us" | "usec" | "usecond" | "µs" | "µsec" | "µsecond" | "microsecond"
+            | "microseconds" => 1e-6,
+            "ns" | "nsec" | "nanosecond" | "nanoseconds" => 1e-9,
+            _ => return None,
         };
-        let part = Duration::from_millis(number.checked_mul(milliseconds).ok_or_else(wrong)?);
-        total = total.checked_add(part).ok_or_else(wrong)?;
-        rest = &rest[unit..];
+        total += number.parse::<f64>().ok()? * unit;
+        rest = tail;
     }
-    if text.trim().is_empty() {
-        Err(wrong())
-    } else {
-        Ok(total)
-    }
+    Some(total)
 }
 
 /// Kubernetes CPU quantity, rounded up: `2`, `1.5`, `500m`.
@@ -422,10 +426,9 @@ fn quantity(text: &str) -> Result<usize, String> {
 fn threads(text: &str, cpus: usize) -> Result<usize, String> {
     let wrong = || "is neither a number of threads nor a percentage of CPUs such as 50%".to_owned();
     if let Some(percent) = text.strip_suffix('%') {
-        let percent: usize = percent.parse().map_err(|_| wrong())?;
-        let threads = cpus.saturating_mul(percent).div_ceil(100).max(1);
-        return if percent <= 1_000 {
-            Ok(threads)
+        let percent: f64 = percent.parse().map_err(|_| wrong())?;
+        return if (0.0..=1_000.0).contains(&percent) {
+            Ok(((cpus as f64 * percent / 100.0).ceil() as usize).max(1))
         } else {
             Err(wrong())
         };
@@ -445,7 +448,25 @@ mod tests {
     fn durations_and_quantities_are_read_with_their_units() {
         assert_eq!(duration("1h30m"), Ok(Duration::from_secs(5400)));
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        for wrong in ["", "5", "s", "5x", "-1s", "99999999999999999999s"] {
+        for (text, milliseconds) in [
+            ("60", 60_000),
+            ("5min", 300_000),
+            ("1w", 604_800_000),
+            ("1 Hour 30 minutes", 5_400_000),
+            ("1.5h", 5_400_000),
+            ("1m+30", 90_000),
+            ("60 * 60", 3_600_000),
+            ("3000us", 3),
+            ("24h0m0s", 86_400_000),
+        ] {
+            assert_eq!(
+                duration(text),
+                Ok(Duration::from_millis(milliseconds)),
+                "{text}"
+            );
+        }
+        assert_eq!(threads("12.5%", 16), Ok(2));
+        for wrong in ["", "5 5", "1s+", "s", "5x", "-1s", "99999999999999999999s"] {
             assert!(duration(wrong).is_err(), "{wrong}");
         }
         assert_eq!(quantity("1.5"), Ok(2));

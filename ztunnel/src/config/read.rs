@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use super::proxy_config::ProxyConfig;
 use super::{
-    AppTunnel, Dns, Endpoint, Following, Handover, InPod, Ipv6, Keepalive, Local, Node,
-    OriginalSource, PortReuse, SameNode, Tcp, Token,
+    AppTunnel, DecisionLog, Dns, Endpoint, Following, Handover, InPod, Ipv6, Keepalive, Local,
+    Node, OriginalSource, PortReuse, SameNode, Tcp, Token, Warnings,
 };
 use identity::RootSource;
+use identity::tls::KeyExchange;
 use ops::logging::{Format, LogConfig};
 use ops::variables::Reader;
 
@@ -23,11 +24,6 @@ pub(super) fn refuse_what_is_not_there(reader: &mut Reader<'_>) {
         "self-signed test certificates are not part of this build; set CA_ADDRESS",
     );
     reader.refuse_when(
-        "TLS12_ENABLED",
-        "true",
-        "only TLS 1.3 is spoken; leave it unset",
-    );
-    reader.refuse_when(
         "ENABLE_PROXY",
         "false",
         "a process without proxies would do nothing; leave it unset",
@@ -37,15 +33,48 @@ pub(super) fn refuse_what_is_not_there(reader: &mut Reader<'_>) {
         "dedicated",
         "only `shared` is supported; leave it unset",
     );
-    reader.refuse_when_set(
-        "COMPLIANCE_POLICY",
-        "restricted key exchange is not supported yet; leave it unset",
-    );
     reader.one_of("PROXY_MODE", &["shared", "dedicated"]);
-    for name in ["FAKE_CA", "TLS12_ENABLED"] {
-        reader.one_of(name, &["true", "false"]);
-    }
+    reader.one_of("FAKE_CA", &["true", "false"]);
     reader.one_of("ENABLE_PROXY", &["true", "false"]);
+}
+
+pub(super) fn key_exchange(reader: &mut Reader<'_>, warnings: &mut Warnings) -> KeyExchange {
+    if is_true(reader, "TLS12_ENABLED", warnings) {
+        warnings.add(
+            "TLS12_ENABLED",
+            "is ignored: only TLS 1.3 is supported, and TLS 1.2 peers cannot connect",
+        );
+    }
+    match reader.text("COMPLIANCE_POLICY").as_deref() {
+        None | Some("") => KeyExchange::Any,
+        Some("pqc") => KeyExchange::PostQuantum,
+        Some(other) => {
+            let reason = format!(
+                "{other:?} cannot be met: only pqc is supported, and this build is not FIPS validated"
+            );
+            reader.mistake("COMPLIANCE_POLICY", &reason);
+            KeyExchange::Any
+        }
+    }
+}
+
+pub(super) fn decisions(reader: &mut Reader<'_>, warnings: &mut Warnings) -> DecisionLog {
+    match is_true(reader, "AUTHZ_POLICY_INFO_LOGGING", warnings) {
+        true => DecisionLog::Info,
+        false => DecisionLog::Debug,
+    }
+}
+
+/// For the switches that Istio's ztunnel takes as false on any value but `true`.
+fn is_true(reader: &mut Reader<'_>, name: &'static str, warnings: &mut Warnings) -> bool {
+    let value = reader.text_with_default(name);
+    if !["true", "false", ""].contains(&value.as_str()) {
+        warnings.add(
+            name,
+            format!("{value:?} is neither true nor false; using false"),
+        );
+    }
+    value == "true"
 }
 
 pub(super) fn local(reader: &mut Reader<'_>) -> Option<Local> {
@@ -277,18 +306,15 @@ pub(super) fn handover(reader: &mut Reader<'_>, inpod: &InPod) -> Handover {
     }
 }
 
-pub(super) fn tcp(reader: &mut Reader<'_>) -> Tcp {
+pub(super) fn tcp(reader: &mut Reader<'_>, warnings: &mut Warnings) -> Tcp {
+    // The kernel's limits.
+    let seconds = Duration::from_secs(1)..=Duration::from_secs(32_767);
+    let mut period = |name| warnings.clamp(name, reader.duration(name), &seconds);
     let keepalive = Keepalive {
-        idle: reader.duration("KEEPALIVE_TIME"),
-        interval: reader.duration("KEEPALIVE_INTERVAL"),
+        idle: period("KEEPALIVE_TIME"),
+        interval: period("KEEPALIVE_INTERVAL"),
         retries: reader.number("KEEPALIVE_RETRIES"),
     };
-    if keepalive.idle < Duration::from_secs(1) || keepalive.interval < Duration::from_secs(1) {
-        reader.mistake(
-            "KEEPALIVE_TIME",
-            "and KEEPALIVE_INTERVAL must be at least 1s",
-        );
-    }
     let longest = keepalive
         .idle
         .saturating_add(keepalive.interval.saturating_mul(keepalive.retries));
@@ -309,19 +335,13 @@ fn tuning(reader: &mut Reader<'_>, kind: &str) -> capture::socket::Tuning {
     }
 }
 
-pub(super) fn hbone(reader: &mut Reader<'_>) -> hbone::Config {
-    let stream_window: u32 = reader.number_within("HTTP2_STREAM_WINDOW_SIZE", 65_535..=0x7fff_ffff);
-    let connection_window: u32 =
-        reader.number_within("HTTP2_CONNECTION_WINDOW_SIZE", 65_535..=0x7fff_ffff);
-    if connection_window < stream_window {
-        reader.mistake(
-            "HTTP2_CONNECTION_WINDOW_SIZE",
-            "is smaller than HTTP2_STREAM_WINDOW_SIZE",
-        );
-    }
-    let max_frame: u32 = reader.number_within("HTTP2_FRAME_SIZE", 16_384..=16_777_215);
-    let pool_max_streams: u32 =
-        reader.number_within("POOL_MAX_STREAMS_PER_CONNECTION", 1..=1_000_000);
+pub(super) fn hbone(reader: &mut Reader<'_>, warnings: &mut Warnings) -> hbone::Config {
+    let mut within = |name, range| warnings.clamp(name, reader.number::<u32>(name), &range);
+    let connection_window = within("HTTP2_CONNECTION_WINDOW_SIZE", 65_535..=0x7fff_ffff);
+    // A stream cannot have more in flight than its connection.
+    let stream_window = within("HTTP2_STREAM_WINDOW_SIZE", 65_535..=connection_window);
+    let max_frame = within("HTTP2_FRAME_SIZE", 16_384..=16_777_215);
+    let pool_max_streams = within("POOL_MAX_STREAMS_PER_CONNECTION", 1..=1_000_000);
     let pool_unused_release = reader.duration("POOL_UNUSED_RELEASE_TIMEOUT");
     let engine = match &*reader.text_or("HBONE_ENGINE", "own") {
         "library" => hbone::Engine::Library,
@@ -355,12 +375,12 @@ pub(super) fn workers(
     machine: usize,
 ) -> usize {
     let limit = reader.quantity("ZTUNNEL_RESOURCE_CPU_LIMIT");
-    let limit = reader
+    // Istio's chart sets this one to the node's CPU count when the container has no limit.
+    let available = reader
         .optional_number("ZTUNNEL_CPU_LIMIT")
-        .filter(|n| *n > 0)
-        .map_or(limit, |n| limit.or(Some(n)));
+        .filter(|cpus| *cpus > 0);
     let request = reader.quantity("ZTUNNEL_RESOURCE_CPU_REQUEST").unwrap_or(0);
-    let cpus = limit.unwrap_or(machine).max(1);
+    let cpus = limit.or(available).unwrap_or(machine).max(1);
     if let Some(threads) = reader.threads("ZTUNNEL_WORKER_THREADS", cpus) {
         return threads;
     }
@@ -372,14 +392,20 @@ pub(super) fn workers(
     }
 }
 
-pub(super) fn log(reader: &mut Reader<'_>) -> LogConfig {
-    reader.one_of("LOG_FORMAT", &["plain", "json"]);
+pub(super) fn log(reader: &mut Reader<'_>, warnings: &mut Warnings) -> LogConfig {
     let format = match reader.text("LOG_FORMAT").as_deref() {
         Some("json") => Format::Json,
-        _ => Format::Plain,
+        None | Some("" | "plain") => Format::Plain,
+        Some(other) => {
+            warnings.add(
+                "LOG_FORMAT",
+                format!("{other:?} is neither plain nor json; using plain"),
+            );
+            Format::Plain
+        }
     };
     LogConfig {
-        filter: reader.text_or("RUST_LOG", "info"),
+        filter: ops::logging::with_levels(&reader.text_or("RUST_LOG", "info")),
         format,
         // Who switches the access log off still wants to know whom a policy kept out.
         always: "denied=warn",

@@ -121,7 +121,7 @@ fn all_mistakes_are_reported_at_once_with_their_variables() {
         ("ISTIO_METAJSON_LABELS", "{"),
         ("LOCAL_XDS", "x"),
         ("LOCAL_XDS_PATH", "y"),
-        ("HTTP2_FRAME_SIZE", "5"),
+        ("HTTP2_FRAME_SIZE", "large"),
         ("HBONE_ENGINE", "fast"),
     ]);
     for variable in [
@@ -149,11 +149,10 @@ fn all_mistakes_are_reported_at_once_with_their_variables() {
 fn what_this_build_does_not_do_is_refused_by_name() {
     let cases = [
         ("FAKE_CA", "true"),
-        ("TLS12_ENABLED", "true"),
         ("ENABLE_PROXY", "false"),
         ("PROXY_MODE", "dedicated"),
         ("PROXY_MODE", "both"),
-        ("COMPLIANCE_POLICY", "pqc"),
+        ("COMPLIANCE_POLICY", "fips-140-2"),
     ];
     for (name, value) in cases {
         assert_eq!(mistakes(&[(name, value)]), [name], "{name}={value}");
@@ -282,6 +281,12 @@ fn worker_threads_follow_cpus_limit_request_and_setting() {
         ],
         2,
     );
+    let chart = [
+        ("ZTUNNEL_CPU_LIMIT", "64"),
+        ("ZTUNNEL_RESOURCE_CPU_REQUEST", "1"),
+    ];
+    check(&chart, 16);
+    check(&[chart[0], ("ZTUNNEL_RESOURCE_CPU_LIMIT", "3")], 3);
     check(&[("PROXY_CONFIG", "concurrency: 6")], 6);
     check(&[("PROXY_CONFIG", "concurrency: 0")], 8);
 }
@@ -337,4 +342,34 @@ fn roots_are_a_file_pem_text_or_the_systems() {
     assert_eq!(root("/x/root.pem"), RootSource::File("/x/root.pem".into()));
     let pem = "-----BEGIN CERTIFICATE-----\n";
     assert_eq!(root(pem), RootSource::Inline(pem.to_owned()));
+}
+
+#[test]
+fn settings_that_istio_starts_with_are_applied_or_warned_about() {
+    let applied = config(&[
+        ("COMPLIANCE_POLICY", "pqc"),
+        ("KEEPALIVE_TIME", "60"),
+        ("SECRET_TTL", "1w"),
+        ("RUST_LOG", "warn,ztunnel::proxy"),
+    ]);
+    assert!(applied.warnings.0.is_empty());
+    assert_eq!(applied.key_exchange, KeyExchange::PostQuantum);
+    assert_eq!(applied.tcp.keepalive.unwrap().idle, Duration::from_secs(60));
+    assert_eq!(applied.secret_ttl, Duration::from_secs(7 * 24 * 3600));
+    assert_eq!(applied.log.filter, "warn,ztunnel::proxy=trace");
+    for (name, value, warning) in [
+        ("TLS12_ENABLED", "true", "only TLS 1.3"),
+        ("LOG_FORMAT", "text", "using plain"),
+        ("AUTHZ_POLICY_INFO_LOGGING", "1", "using false"),
+        ("HTTP2_STREAM_WINDOW_SIZE", "33554432", "using 16777216"),
+        ("HTTP2_STREAM_WINDOW_SIZE", "1024", "using 65535"),
+        ("POOL_MAX_STREAMS_PER_CONNECTION", "0", "using 1"),
+        ("KEEPALIVE_INTERVAL", "500ms", "using 1s"),
+    ] {
+        let warnings = config(&[(name, value)]).warnings.0;
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[name].contains(warning), "{warnings:?}");
+    }
+    let large = config(&[("HTTP2_STREAM_WINDOW_SIZE", "33554432")]).hbone;
+    assert_eq!(large.stream_window, large.connection_window);
 }

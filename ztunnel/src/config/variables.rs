@@ -77,6 +77,16 @@ pub const VARIABLES: &[Variable] = &[
     ),
     variable("SECRET_TTL", "24h", "requested lifetime of certificates"),
     variable(
+        "COMPLIANCE_POLICY",
+        "",
+        "pqc: only the key exchange X25519MLKEM768, with peers and the control plane",
+    ),
+    variable(
+        "TLS12_ENABLED",
+        "false",
+        "ignored with a warning: only TLS 1.3 is supported",
+    ),
+    variable(
         "CRL_PATH",
         "",
         "file of certificate revocation lists, PEM or DER; followed",
@@ -273,8 +283,16 @@ pub const VARIABLES: &[Variable] = &[
         "",
         "proxy threads: number or percentage of CPUs; 0: all",
     ),
-    variable("ZTUNNEL_CPU_LIMIT", "", "CPU count"),
-    variable("ZTUNNEL_RESOURCE_CPU_LIMIT", "", "CPU limit as a quantity"),
+    variable(
+        "ZTUNNEL_CPU_LIMIT",
+        "",
+        "CPUs available, if not the machine's; without a CPU limit a quarter of them get threads",
+    ),
+    variable(
+        "ZTUNNEL_RESOURCE_CPU_LIMIT",
+        "",
+        "CPU limit as a quantity; one thread for each CPU",
+    ),
     variable(
         "ZTUNNEL_RESOURCE_CPU_REQUEST",
         "",
@@ -303,6 +321,4 @@ pub const REFUSED: &[Variable] = &[
     variable("PROXY_MODE", "shared", "only shared"),
     variable("ENABLE_PROXY", "true", "only true"),
     variable("FAKE_CA", "false", "only false"),
-    variable("TLS12_ENABLED", "false", "only false"),
-    variable("COMPLIANCE_POLICY", "", "must be unset"),
 ];
