@@ -195,7 +195,9 @@ impl Routes {
                 .filter_map(|value| value.to_str().ok())
                 .flat_map(|value| value.split(','))
                 .any(|item| item.trim().starts_with("application/openmetrics-text"));
-            let content_type = if open_metrics {
+            let content_type = if metrics.exposition() == crate::metrics::Exposition::Prometheus {
+                "text/plain; version=0.0.4; charset=utf-8"
+            } else if open_metrics {
                 "application/openmetrics-text;charset=utf-8;version=1.0.0"
             } else {
                 "text/plain; charset=utf-8"

@@ -12,6 +12,7 @@
 
 mod cells;
 mod handles;
+mod process;
 mod text;
 
 use std::collections::{BTreeMap, HashMap};
@@ -44,6 +45,16 @@ impl Default for Limits {
     }
 }
 
+/// The text format of the exposition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Exposition {
+    /// Every counter's samples end in `_total`.
+    #[default]
+    OpenMetrics,
+    /// Prometheus text 0.0.4: a counter has exactly the name that it was registered under, as istiod's names need.
+    Prometheus,
+}
+
 /// Seconds, for histograms that nobody described.
 const DEFAULT_BUCKETS: &[f64] = &[0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0];
 
@@ -56,6 +67,7 @@ pub struct Metrics(Arc<Registry>);
 #[derive(Debug, Default)]
 struct Registry {
     limits: Limits,
+    exposition: Exposition,
     families: RwLock<BTreeMap<String, Family>>,
     before_scrape: Hooks,
 }
@@ -109,10 +121,21 @@ enum Kind {
 impl Metrics {
     /// A registry with the given bounds.
     pub fn new(limits: Limits) -> Self {
+        Self::exposed_as(Exposition::OpenMetrics, limits)
+    }
+
+    /// A registry with the given format and bounds.
+    pub fn exposed_as(exposition: Exposition, limits: Limits) -> Self {
         Self(Arc::new(Registry {
             limits,
+            exposition,
             ..Registry::default()
         }))
+    }
+
+    /// The format of [`Self::render`].
+    pub fn exposition(&self) -> Exposition {
+        self.0.exposition
     }
 
     /// Makes this registry the one that the macros of the `metrics` crate count into.
@@ -209,7 +232,7 @@ impl Metrics {
         }
     }
 
-    /// The exposition in OpenMetrics text, families and series sorted; families without a sample are left out.
+    /// The exposition, families and series sorted; families without a sample are left out.
     pub fn render(&self) -> String {
         // A copy: a hook may register series or further hooks.
         let hooks = self.0.before_scrape.0.read().clone();
@@ -217,9 +240,9 @@ impl Metrics {
         let mut out = String::with_capacity(16 * 1024);
         let families = self.0.families.read();
         for (name, family) in families.iter() {
-            text::render_family(&mut out, name, family);
+            text::render_family(&mut out, name, family, self.0.exposition);
         }
-        text::render_process(&mut out);
+        process::render(&mut out, self.0.exposition);
         out.push_str("# EOF\n");
         out
     }
@@ -366,6 +389,21 @@ mod tests {
             .filter(|line| !line.starts_with('#') && !line.starts_with("process_"))
             .map(str::to_owned)
             .collect()
+    }
+
+    #[test]
+    fn prometheus_text_keeps_counter_names_as_registered() {
+        let metrics = Metrics::exposed_as(Exposition::Prometheus, Limits::default());
+        metrics.counter("pushes", &[]).increment(1);
+        metrics.counter("pushes_total", &[]).increment(2);
+        let text = metrics.render();
+        for lines in [
+            "# TYPE pushes counter\npushes 1\n",
+            "# TYPE pushes_total counter\npushes_total 2\n",
+            "# TYPE process_cpu_seconds_total counter\nprocess_cpu_seconds_total ",
+        ] {
+            assert!(text.contains(lines), "{lines} in {text}");
+        }
     }
 
     #[test]

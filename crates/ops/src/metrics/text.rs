@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The exposition: families as OpenMetrics text.
+//! The exposition: families as OpenMetrics or Prometheus text.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::cells::HistogramCell;
-use super::{Cell, Family, Kind};
+use super::{Cell, Exposition, Family, Kind};
 
 pub(super) fn escape(out: &mut String, value: &str) {
     for c in value.chars() {
@@ -19,16 +19,23 @@ pub(super) fn escape(out: &mut String, value: &str) {
     }
 }
 
-pub(super) fn render_family(out: &mut String, name: &str, family: &Family) {
+/// A counter's family name, and the suffix that its samples add.
+pub(super) fn counter_name(name: &str, exposition: Exposition) -> (&str, &'static str) {
+    match exposition {
+        Exposition::OpenMetrics => (name.strip_suffix("_total").unwrap_or(name), "_total"),
+        Exposition::Prometheus => (name, ""),
+    }
+}
+
+pub(super) fn render_family(out: &mut String, name: &str, family: &Family, exposition: Exposition) {
     let Some(first) = family.series.values().next() else {
         return;
     };
-    let kind = first.cell.kind();
-    let (type_name, family_name) = match kind {
-        Kind::Counter => ("counter", name.strip_suffix("_total").unwrap_or(name)),
-        Kind::Gauge if family.rises => ("counter", name.strip_suffix("_total").unwrap_or(name)),
-        Kind::Gauge => ("gauge", name),
-        Kind::Histogram => ("histogram", name),
+    let (type_name, (family_name, total)) = match first.cell.kind() {
+        Kind::Counter => ("counter", counter_name(name, exposition)),
+        Kind::Gauge if family.rises => ("counter", counter_name(name, exposition)),
+        Kind::Gauge => ("gauge", (name, "")),
+        Kind::Histogram => ("histogram", (name, "")),
     };
     let _ = write!(out, "# HELP {family_name} ");
     escape(out, &family.help);
@@ -44,11 +51,10 @@ pub(super) fn render_family(out: &mut String, name: &str, family: &Family) {
         match &series.cell {
             Cell::Counter(cell) => {
                 let value = cell.0.load(Ordering::Relaxed);
-                let _ = writeln!(out, "{family_name}_total{braced} {value}");
+                let _ = writeln!(out, "{family_name}{total}{braced} {value}");
             }
             Cell::Gauge(cell) => {
                 let value = f64::from_bits(cell.0.load(Ordering::Relaxed));
-                let total = if family.rises { "_total" } else { "" };
                 let _ = writeln!(out, "{family_name}{total}{braced} {value}");
             }
             Cell::Histogram(cell) => render_histogram(out, family_name, labels, &braced, cell),
@@ -81,28 +87,4 @@ fn render_histogram(
         out,
         "{name}_count{braced} {total}\n{name}_sum{braced} {sum}"
     );
-}
-
-/// What every process exposes about itself; read from /proc at the moment of the scrape.
-pub(super) fn render_process(out: &mut String) {
-    let open = std::fs::read_dir("/proc/self/fd").map(|dir| dir.count().saturating_sub(1));
-    if let Ok(open) = open {
-        let _ = writeln!(
-            out,
-            "# HELP process_open_fds Number of open file descriptors.\n\
-             # TYPE process_open_fds gauge\nprocess_open_fds {open}"
-        );
-    }
-    let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let soft = limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max open files"))
-        .and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-    if let Some(soft) = soft {
-        let _ = writeln!(
-            out,
-            "# HELP process_max_fds Soft limit of open file descriptors.\n\
-             # TYPE process_max_fds gauge\nprocess_max_fds {soft}"
-        );
-    }
 }
