@@ -48,10 +48,10 @@ struct Arguments {
     )]
     ztunnel_socket: PathBuf,
     /// /healthz and /readyz
-    #[arg(long, env = "HEALTH_ADDRESS", default_value = "0.0.0.0:8000")]
+    #[arg(long, env = "HEALTH_ADDRESS", default_value = "[::]:8000")]
     health: SocketAddr,
     /// /metrics
-    #[arg(long, env = "MONITORING_ADDRESS", default_value = "0.0.0.0:15014")]
+    #[arg(long, env = "MONITORING_ADDRESS", default_value = "[::]:15014")]
     monitoring: SocketAddr,
     /// Which pods are in the mesh, as YAML: a list of podSelector and namespaceSelector
     #[arg(long, env = "AMBIENT_ENABLEMENT_SELECTOR", allow_hyphen_values = true)]

@@ -29,7 +29,6 @@ use redirect::program;
 use redirect::state::{Options, State};
 use redirect::taint;
 use redirect::zds_server::ZdsServer;
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
@@ -310,15 +309,10 @@ async fn serve_health(
             Err(body) => text(StatusCode::SERVICE_UNAVAILABLE, body),
         });
     let monitoring = Routes::new().metrics(metrics.clone());
-    let listen = async |address| {
-        TcpListener::bind(address)
-            .await
-            .with_context(|| format!("listening on {address}"))
-    };
-    let (health_listener, monitoring_listener) = (
-        listen(config.health).await?,
-        listen(config.monitoring).await?,
-    );
+    let listen =
+        |address| ops::listen::bind(address).with_context(|| format!("listening on {address}"));
+    let (health_listener, monitoring_listener) =
+        (listen(config.health)?, listen(config.monitoring)?);
     let (first, second) = (drain.clone(), drain.clone());
     let metrics = metrics.clone();
     Ok(task::spawn("health server", async move {

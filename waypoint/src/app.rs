@@ -26,7 +26,7 @@ use ops::shutdown::DrainSignal;
 use ops::task;
 use ops::workers::Workers;
 use proxy_core::{crl::Crl, roots};
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -195,14 +195,7 @@ fn operate(routes: Routes, listener: TcpListener, name: &'static str, end: &Drai
 
 /// Listens on every address, of both families where there are two.
 fn listen(port: u16) -> anyhow::Result<TcpListener> {
-    let on = |socket: TcpSocket, address: SocketAddr| {
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        socket.listen(4096)
-    };
-    let v6 = || on(TcpSocket::new_v6()?, (Ipv6Addr::UNSPECIFIED, port).into());
-    let v4 = || on(TcpSocket::new_v4()?, (Ipv4Addr::UNSPECIFIED, port).into());
-    v6().or_else(|_| v4())
+    ops::listen::bind((Ipv6Addr::UNSPECIFIED, port).into())
         .with_context(|| format!("cannot listen on port {port}"))
 }
 

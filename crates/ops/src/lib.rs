@@ -9,6 +9,7 @@ pub mod admin;
 pub mod export;
 pub mod file;
 pub mod health;
+pub mod listen;
 pub mod lobby;
 pub mod logging;
 pub mod metrics;
