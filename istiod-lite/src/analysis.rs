@@ -3,16 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{Document, Event, ObjectKey, Problem, Severity};
-use spiffe::TrustDomain;
+use cluster::{Document, Event, Object, ObjectKey, Problem, Severity};
 
 use crate::{
-    index::Index,
+    facts::mesh_config::{self, MeshConfig},
+    index::{Index, Startup},
+    installation::Installation,
     status::{Condition, Verdict},
     translate::{Mesh, Ranges},
+    wellknown,
 };
 
-/// The index of some manifests, with the default mesh settings.
+/// The index of some manifests, as a control plane that starts over them has it.
 #[derive(Debug)]
 pub struct Analysis<'d> {
     index: Index,
@@ -20,16 +22,38 @@ pub struct Analysis<'d> {
     unreadable: Vec<Problem>,
 }
 
+/// The mesh configuration among the manifests, if there is a valid one.
+fn mesh_config(manifests: &[Document], namespace: &str) -> Option<MeshConfig> {
+    let is_named = |document: &&Document| document.text("/metadata/name") == wellknown::MESH_CONFIG;
+    let mut objects = manifests
+        .iter()
+        .rev()
+        .filter(is_named)
+        .filter_map(|document| document.object().0);
+    objects.find_map(|object| match &object {
+        Object::ConfigMap(config) if object.namespace() == namespace => {
+            mesh_config::read(config).ok()
+        }
+        _ => None,
+    })
+}
+
 impl<'d> Analysis<'d> {
     /// Of two definitions of an object the later one counts, as with `kubectl apply`.
     pub fn new(manifests: &'d [Document], root_namespace: &str) -> Self {
-        let mut index = Index::new(Mesh {
+        let config = mesh_config(manifests, root_namespace).unwrap_or_default();
+        let index = Index::new(Mesh {
             cluster_id: "Kubernetes".to_owned(),
             cluster_domain: "cluster.local".to_owned(),
-            trust_domain: TrustDomain::default(),
+            trust_domain: config.settings.trust_domain.clone().unwrap_or_default(),
             root_namespace: root_namespace.to_owned(),
             auto_allocate: Some(Ranges::default()),
             dry_run_at_ztunnels: false,
+        });
+        let mut index = index.started_with(Startup {
+            installation: Installation::new(root_namespace.to_owned(), &[]),
+            config,
+            multi_root: false,
         });
         let (mut documents, mut unreadable) = (BTreeMap::new(), Vec::new());
         index.apply(manifests.iter().filter_map(|document| {

@@ -26,7 +26,8 @@ use crate::{
     catalogue::Catalogue,
     config::{AuthorityConfig, Config, TokenAuthority, TokenConfig},
     controller::{Conditions, Controller, State},
-    index::Index,
+    index::{Index, Startup},
+    istiod::Detector,
     key_sets::Fetcher,
     replicas, root_configmaps,
     serving::{self, Bounds, Shown},
@@ -66,7 +67,7 @@ pub struct Running {
 /// # Errors
 /// What can't be opened, read or bound.
 pub async fn start(
-    config: Config,
+    mut config: Config,
     metrics: Metrics,
     drain: DrainSignal,
 ) -> anyhow::Result<Running> {
@@ -74,36 +75,41 @@ pub async fn start(
     let known = readiness.register("cluster");
     let signs = readiness.register("certificate authority");
     let cluster = Cluster::open(&config.source).await?;
+    let index = new_index(&mut config, &cluster).await?;
     let (origin, material) = origin(&config, &cluster).await?;
     let lifetimes = config.authority.lifetimes;
     let settle_time = config.authority.root_settle_time;
     let authority = LiveAuthority::open(&material, lifetimes, settle_time, SystemTime::now())?;
     let authority = Arc::new(authority);
     let tokens = Arc::new(open_tokens(&config.tokens, &cluster)?);
-    let listener = bind(config.listen).await?;
-    let admin_listener = bind(config.admin).await?;
-    let monitoring_listener = bind(config.monitoring).await?;
+    let listener = bind(config.listen)?;
+    let admin_listener = bind(config.admin)?;
+    let monitoring_listener = bind(config.monitoring)?;
     let (address, admin_address) = (listener.local_addr()?, admin_listener.local_addr()?);
     let monitoring_address = monitoring_listener.local_addr()?;
 
     let state = State {
-        index: Arc::new(RwLock::new(
-            Index::new(config.mesh.clone()).answering_to(config.revisions.clone()),
-        )),
+        index: Arc::new(RwLock::new(index)),
         catalogue: Arc::new(Catalogue::default()),
         source_problems: Arc::default(),
         connections: Arc::default(),
     };
-    let source = cluster.source(&config.mesh.root_namespace, &config.authority.state)?;
-    let (leadership, campaign) = cluster.leadership(
-        &config.mesh.root_namespace,
-        &config.replica,
-        config.lease,
-        drain.clone(),
-    );
+    let source = cluster.source(&config.installation, &config.authority.state)?;
+    let namespace = &config.installation.namespace;
+    let (deployed, istiod) = match cluster.client() {
+        None => (config.installation.clone(), None),
+        Some(client) => {
+            let deployed = config.installation.as_deployed(&client).await;
+            let times = (config.poll_interval, config.takeover_delay);
+            let istiod = Detector::start(client, namespace, times, drain.clone()).await;
+            (deployed, Some(istiod))
+        }
+    };
+    let (leadership, campaign) =
+        cluster.leadership(&deployed, &config.replica, config.lease, drain.clone());
     let conditions = Conditions {
         writer: cluster.status_writer(&config.revisions)?,
-        leadership: leadership.clone(),
+        leadership: leadership.clone().yielding_to(istiod.clone()),
     };
     let fetcher = Fetcher::new(&config.jwks_roots)?;
     Controller::start(
@@ -146,10 +152,9 @@ pub async fn start(
         names: config.authority.serving_names.clone(),
         ready: signs,
     };
-    let root = &config.mesh.root_namespace;
     let told = cluster.client().map(|client| {
         asked.authority.expect_others();
-        let (root, replica) = (root.clone(), config.replica.clone());
+        let (root, replica) = (namespace.clone(), config.replica.clone());
         let (asked, drain) = (asked.clone(), drain.clone());
         task::spawn("replica state", async move {
             replicas::tell_each_other(client, &root, &replica, asked, config.poll_interval, drain)
@@ -157,23 +162,37 @@ pub async fn start(
         })
     });
     upkeep.start();
-    if let Some((source, client)) = cluster.follow(root_configmaps::followed())? {
+    if let Some(((source, client), istiod)) = cluster
+        .follow(root_configmaps::followed())?
+        .zip(istiod.clone())
+    {
         let authority = Arc::clone(&asked.authority);
         let leadership = leadership.clone();
-        let kept = root_configmaps::keep(source, client, authority, leadership, drain.clone());
+        let index = Arc::clone(&state.index);
+        let kept = root_configmaps::keep(
+            source,
+            client,
+            authority,
+            (leadership, istiod),
+            index,
+            drain.clone(),
+        );
         task::spawn("root ConfigMaps", kept);
     }
-    if let Some((source, client)) = cluster.follow(waypoints::followed(root))? {
+    if let Some(((source, client), istiod)) =
+        cluster.follow(waypoints::followed(namespace))?.zip(istiod)
+    {
         let settings = waypoints::Settings {
-            image: config.waypoint_image.clone(),
+            pods: config.waypoint_pods.clone(),
             cluster_id: config.mesh.cluster_id.clone(),
             cluster_domain: config.mesh.cluster_domain.clone(),
             trust_domain: config.mesh.trust_domain.to_string(),
-            control_plane: format!("istiod.{root}.svc:15012"),
+            control_plane: format!("{}:15012", deployed.hosts()[0]),
             revisions: config.revisions.clone(),
-            root_namespace: root.clone(),
+            root_namespace: namespace.clone(),
         };
-        let kept = waypoints::keep(source, client, settings, leadership, drain.clone());
+        let (writers, index) = ((leadership, istiod), Arc::clone(&state.index));
+        let kept = waypoints::keep(source, client, settings, writers, index, drain.clone());
         task::spawn("waypoint deployments", kept);
     }
     let incoming = serving::incoming(
@@ -235,10 +254,28 @@ impl Running {
     }
 }
 
-async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address)
-        .await
-        .with_context(|| format!("cannot listen on {address}"))
+/// Reads the mesh configuration, takes its trust domain into `config` unless one is given, and makes the empty index.
+async fn new_index(config: &mut Config, cluster: &Cluster) -> anyhow::Result<Index> {
+    let installation = config.installation.clone();
+    let mesh_config = cluster
+        .mesh_config(&installation, &config.authority.state)
+        .await?;
+    if let Some(domain) = &mesh_config.settings.trust_domain
+        && !config.trust_domain_is_given
+    {
+        tracing::info!(trust_domain = %domain, "using the trust domain of the mesh configuration");
+        config.mesh.trust_domain = domain.clone();
+    }
+    let index = Index::new(config.mesh.clone()).answering_to(config.revisions.clone());
+    Ok(index.started_with(Startup {
+        installation,
+        config: mesh_config,
+        multi_root: config.multi_root,
+    }))
+}
+
+fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    ops::listen::bind(address).with_context(|| format!("cannot listen on {address}"))
 }
 
 /// Where the authority is kept: in the directory that is named, else in the cluster, else in a directory of our own.
@@ -248,7 +285,7 @@ async fn origin(config: &Config, cluster: &Cluster) -> anyhow::Result<(Origin, M
     Ok(match (cacerts, cluster.client()) {
         (Some(directory), _) => Origin::directory(directory.clone())?,
         (None, Some(client)) => {
-            let namespace = &config.mesh.root_namespace;
+            let namespace = &config.installation.namespace;
             let secrets = Secrets::new(client, namespace, trust_domain.clone());
             Origin::secrets(secrets, config.poll_interval).await
         }

@@ -128,10 +128,12 @@ impl IstioCertificateService for Certificates {
         request: Request<IstioCertificateRequest>,
     ) -> Result<Response<IstioCertificateResponse>, Status> {
         metrics::counter!("citadel_server_csr_count_total").increment(1);
+        metrics::counter!("citadel_server_csr_count").increment(1);
         let (metadata, _, request) = request.into_parts();
         match self.certify(&metadata, &request).await {
             Ok(cert_chain) => {
                 metrics::counter!("citadel_server_success_cert_issuance_count_total").increment(1);
+                metrics::counter!("citadel_server_success_cert_issuance_count").increment(1);
                 Ok(Response::new(IstioCertificateResponse { cert_chain }))
             }
             Err(denied) => {
@@ -169,7 +171,7 @@ impl Certificates {
             request.validity_duration,
             now,
         );
-        let chain = match signed {
+        let mut chain = match signed {
             Ok(chain) => chain,
             Err(error) => {
                 return Err(Denied::Sign {
@@ -179,6 +181,9 @@ impl Certificates {
                 });
             }
         };
+        if let Some(roots) = chain.last_mut() {
+            roots.push_str(self.asked.index.read().extra_roots());
+        }
         tracing::debug!(%caller, %identity, "certificate issued");
         Ok(chain)
     }

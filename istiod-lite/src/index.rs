@@ -14,6 +14,7 @@
 mod addresses;
 mod allocate;
 mod derive;
+mod discovery;
 mod fold;
 mod hosts;
 mod networks;
@@ -36,7 +37,8 @@ use cluster::{Event, Kind, ObjectKey, kinds::ServiceEntryAddress};
 use crate::{
     authenticate::{PodFacts, PodLife, PodLookup},
     catalogue::{Change, Place, ResourceType, Version},
-    facts::{NamespacedName, Problem, pod::Life},
+    facts::{NamespacedName, Problem, mesh_config::MeshConfig, pod::Life},
+    installation::Installation,
     status::{Condition, routes::ParentStatus},
     translate::{
         Mesh,
@@ -47,6 +49,7 @@ use crate::{
     xds_server::node::Instances,
 };
 use allocate::Allocator;
+use discovery::Discovery;
 use sharing::Sharing;
 use told::Told;
 pub use world::Standing;
@@ -127,10 +130,25 @@ impl Changes {
     }
 }
 
+/// What is decided when the control plane starts.
+#[derive(Debug, Clone)]
+pub struct Startup {
+    /// Where the mesh configuration is.
+    pub installation: Installation,
+    /// The mesh configuration at that time.
+    pub config: MeshConfig,
+    /// Whether its `caCertificates` are trusted.
+    pub multi_root: bool,
+}
+
 /// What the control plane knows of the cluster.
 #[derive(Debug)]
 pub struct Index {
     mesh: Mesh,
+    startup: Startup,
+    /// The last valid form of each ConfigMap that may hold the mesh configuration.
+    mesh_configs: BTreeMap<String, MeshConfig>,
+    discovery: Option<Discovery>,
     /// Those that objects of Istio's kinds may be for; empty where they may be for any.
     revisions: Vec<String>,
     world: World,
@@ -158,6 +176,8 @@ pub struct Index {
     unallocated: BTreeSet<NamespacedName>,
     allocations: BTreeMap<ObjectKey, Vec<ServiceEntryAddress>>,
     exhaustions: BTreeMap<ObjectKey, Vec<Problem>>,
+    /// Waypoint Gateways that get no Deployment from this control plane.
+    unmanaged: Vec<(ObjectKey, Problem)>,
 }
 
 impl Index {
@@ -165,6 +185,13 @@ impl Index {
     pub fn new(mesh: Mesh) -> Self {
         Self {
             allocator: mesh.auto_allocate.map(Allocator::new),
+            startup: Startup {
+                installation: Installation::new(mesh.root_namespace.clone(), &[]),
+                config: MeshConfig::default(),
+                multi_root: false,
+            },
+            mesh_configs: BTreeMap::new(),
+            discovery: None,
             mesh,
             revisions: Vec::new(),
             world: World::default(),
@@ -185,6 +212,7 @@ impl Index {
             unallocated: BTreeSet::new(),
             allocations: BTreeMap::new(),
             exhaustions: BTreeMap::new(),
+            unmanaged: Vec::new(),
         }
     }
 
@@ -195,12 +223,49 @@ impl Index {
         Self { revisions, ..self }
     }
 
+    /// The same, with the root namespace and the discovery selectors of the mesh configuration that was read at start.
+    #[must_use]
+    pub fn started_with(mut self, startup: Startup) -> Self {
+        if let Some(root) = &startup.config.settings.root_namespace {
+            self.mesh.root_namespace.clone_from(root);
+        }
+        let selectors = &startup.config.discovery_selectors;
+        let always =
+            [&startup.installation.namespace, &self.mesh.root_namespace].map(String::clone);
+        self.discovery = (!selectors.is_empty()).then(|| Discovery::new(selectors.clone(), always));
+        Self { startup, ..self }
+    }
+
+    /// Whether the mesh's discovery selectors include a namespace.
+    pub fn discovers(&self, namespace: &str) -> bool {
+        self.discovery
+            .as_ref()
+            .is_none_or(|discovery| discovery.selects(namespace))
+    }
+
+    /// The roots that proxies are to trust besides the CA's, as PEM.
+    pub fn extra_roots(&self) -> &str {
+        match self.startup.multi_root {
+            true => &self.world.mesh_config.settings.extra_roots,
+            false => "",
+        }
+    }
+
     /// Takes in events, and says what they have changed.
     pub fn apply(&mut self, events: impl IntoIterator<Item = Event>) -> Changes {
         let mut changes = Changes::default();
         for event in events {
-            if let Some(object) = self.fold(event) {
-                changes.conditions.insert(object);
+            let Some(discovery) = &mut self.discovery else {
+                changes.conditions.extend(self.fold(event));
+                continue;
+            };
+            for event in discovery.filter(event) {
+                changes.conditions.extend(self.fold(event));
+            }
+        }
+        if let Some(discovery) = &mut self.discovery {
+            for event in discovery.select(&self.world.mesh_config.discovery_selectors) {
+                changes.conditions.extend(self.fold(event));
             }
         }
         self.derive_all(changes)
@@ -220,6 +285,11 @@ impl Index {
     ) -> Changes {
         self.fold_bundle(name, bundle);
         self.derive_all(Changes::default())
+    }
+
+    /// Replaces the Gateways that are listed among the problems because they are not managed here.
+    pub fn set_unmanaged(&mut self, gateways: Vec<(ObjectKey, Problem)>) {
+        self.unmanaged = gateways;
     }
 
     fn derive_all(&mut self, mut changes: Changes) -> Changes {
@@ -411,6 +481,7 @@ impl Index {
             .into_iter()
             .flatten()
             .flat_map(|(object, all)| all.iter().map(move |one| (object, one)))
+            .chain(self.unmanaged.iter().map(|(object, one)| (object, one)))
     }
 }
 

@@ -22,9 +22,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::status;
+use crate::{installation::Installation, istiod::Detector, status};
 
-const NAME: &str = "istiod-lite-leader";
+/// The name of the default revision's Lease.
+pub(crate) const LEASE: &str = "istiod-lite-leader";
 /// Assumed for a Lease that has a holder and no duration.
 const UNSTATED_DURATION: Duration = Duration::from_secs(15);
 
@@ -48,17 +49,41 @@ impl LeaseTimes {
 
 /// Whether this replica may write. Clones say the same.
 #[derive(Debug, Clone)]
-pub struct Leadership(Option<watch::Receiver<Option<Instant>>>);
+pub struct Leadership {
+    until: Option<watch::Receiver<Option<Instant>>>,
+    yields_to: Option<Detector>,
+}
 
 impl Leadership {
     /// Where there is but one replica.
     pub fn alone() -> Self {
-        Self(None)
+        Self {
+            until: None,
+            yields_to: None,
+        }
+    }
+
+    /// The same, but not held while an istiod is live.
+    #[must_use]
+    pub fn yielding_to(self, istiod: Option<Detector>) -> Self {
+        Self {
+            yields_to: istiod,
+            ..self
+        }
     }
 
     /// Whether nobody else writes at this moment. To be asked before each write.
     pub fn is_held(&self) -> bool {
-        let Some(until) = &self.0 else { return true };
+        if self
+            .yields_to
+            .as_ref()
+            .is_some_and(|istiod| istiod.presence().is_live())
+        {
+            return false;
+        }
+        let Some(until) = &self.until else {
+            return true;
+        };
         until.borrow().is_some_and(|until| Instant::now() < until)
     }
 }
@@ -67,13 +92,15 @@ impl Leadership {
 /// `replica` names this one; what makes it unique is added.
 pub fn campaign(
     client: Client,
-    namespace: &str,
+    installation: &Installation,
     replica: &str,
     times: LeaseTimes,
     drain: DrainSignal,
 ) -> (Leadership, JoinHandle<()>) {
     let (until, receiver) = watch::channel(None);
+    let namespace = &installation.namespace;
     let candidate = Candidate {
+        lease: installation.name(LEASE),
         path: format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"),
         name: format!("{replica}_{:016x}", rand::random::<u64>()),
         client,
@@ -82,13 +109,18 @@ pub fn campaign(
         until,
     };
     let running = ops::task::spawn("leader election", candidate.run(drain));
-    (Leadership(Some(receiver)), running)
+    let leadership = Leadership {
+        until: Some(receiver),
+        yields_to: None,
+    };
+    (leadership, running)
 }
 
 struct Candidate {
     client: Client,
     /// Of the namespace's Leases.
     path: String,
+    lease: String,
     /// As holder.
     name: String,
     times: LeaseTimes,
@@ -167,7 +199,7 @@ impl Candidate {
     }
 
     async fn find(&self) -> Result<Option<Found>, RequestError> {
-        let request = Request::get(format!("{}/{NAME}", self.path)).body(Vec::new());
+        let request = Request::get(format!("{}/{}", self.path, self.lease)).body(Vec::new());
         match self.send(request).await {
             Ok(lease) => Ok(Some(Found::of(lease)?)),
             Err(error) if error.code() == Some(404) => Ok(None),
@@ -177,13 +209,13 @@ impl Candidate {
 
     /// False if somebody else was faster.
     async fn write(&self, found: Option<&Found>, spec: &Value) -> Result<bool, RequestError> {
-        let mut object = json!({ "metadata": { "name": NAME }, "spec": spec });
+        let mut object = json!({ "metadata": { "name": self.lease }, "spec": spec });
         let manager = status::MANAGER;
         let written = match found {
             // Only upon what was seen; else it is a conflict.
             Some(found) => {
                 object["metadata"]["resourceVersion"] = json!(found.version);
-                let path = format!("{}/{NAME}", self.path);
+                let path = format!("{}/{}", self.path, self.lease);
                 self.client.merge(&path, manager, &object).await
             }
             None => {
@@ -226,7 +258,7 @@ struct Found {
 impl Found {
     fn of(lease: Value) -> Result<Self, RequestError> {
         let lease: Lease = serde_json::from_value(lease).map_err(|error| {
-            RequestError::Broken(format!("Lease {NAME} is not understood: {error}"))
+            RequestError::Broken(format!("the leader Lease is not understood: {error}"))
         })?;
         let spec = lease.spec.unwrap_or_default();
         let seconds = spec.lease_duration_seconds.map(i32::unsigned_abs);
@@ -300,7 +332,7 @@ impl Told {
 
     fn fails(&mut self, error: &str) {
         if !self.failing {
-            tracing::warn!(error, "Lease {NAME} can't be had or renewed");
+            tracing::warn!(error, "the leader Lease can't be had or renewed");
         }
         self.failing = true;
     }

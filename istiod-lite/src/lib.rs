@@ -17,6 +17,7 @@ pub mod translate;
 
 pub mod index;
 
+pub mod analysis;
 pub mod catalogue;
 pub mod describe;
 
@@ -33,6 +34,8 @@ pub mod bundles;
 pub mod key_sets;
 
 pub mod controller;
+pub mod installation;
+pub mod istiod;
 pub mod leader;
 pub mod serving;
 

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The roots of the mesh in every namespace, as the ConfigMap `istio-ca-root-cert` that pods mount to trust the control
-//! plane. What somebody edits or deletes is restored, by the replica that leads.
+//! plane. What somebody edits or deletes is restored, by the replica that leads. While an istiod is live, only
+//! missing ConfigMaps are written.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,9 +11,10 @@ use std::{
 
 use cluster::{Batch, Client, Event, Follow, Kind, Object, Source};
 use ops::shutdown::DrainSignal;
+use parking_lot::RwLock;
 use serde_json::json;
 
-use crate::{ca::LiveAuthority, leader::Leadership, status};
+use crate::{ca::LiveAuthority, index::Index, istiod::Detector, leader::Leadership, status};
 
 const NAME: &str = "istio-ca-root-cert";
 const KEY: &str = "root-cert.pem";
@@ -36,7 +38,8 @@ pub async fn keep(
     mut source: Source,
     client: Client,
     authority: Arc<LiveAuthority>,
-    leadership: Leadership,
+    (leadership, istiod): (Leadership, Detector),
+    index: Arc<RwLock<Index>>,
     drain: DrainSignal,
 ) {
     let mut distribution = Distribution::default();
@@ -47,6 +50,11 @@ pub async fn keep(
         for namespace in distribution.due(&roots) {
             if !leadership.is_held() {
                 break;
+            }
+            let is_istiods =
+                distribution.held.contains_key(&namespace) && istiod.presence().is_live();
+            if is_istiods || !index.read().discovers(&namespace) {
+                continue;
             }
             match write(&client, &namespace, &roots).await {
                 Ok(()) => {

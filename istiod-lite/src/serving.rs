@@ -100,6 +100,8 @@ pub fn incoming(
         let shake_hands = move |socket: TcpStream, peer: SocketAddr| {
             let (acceptor, secured) = (acceptor.clone(), secured.clone());
             let from = peer.ip().to_canonical();
+            // A dual-stack listener reports IPv4 clients by their mapped address.
+            let peer = SocketAddr::new(from, peer.port());
             let (standing, place) = (handshakes.enter(from), connections.enter(from));
             async move {
                 match secure(socket, peer, &acceptor, standing, place).await {

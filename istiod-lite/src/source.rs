@@ -1,15 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Where the cluster's objects come from, and where what is said of them goes.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use anyhow::Context as _;
-use cluster::{Api, Client, Connection, Directory, Follow, Kind, Source, StatusWriter};
+use cluster::{
+    Api, Client, Connection, Directory, Event, Follow, Kind, Object, Source, StatusWriter,
+};
 use ops::shutdown::DrainSignal;
 use tokio::task::JoinHandle;
 
 use crate::{
     config::SourceConfig,
+    facts::mesh_config::{self, MeshConfig},
+    installation::Installation,
     leader::{self, Leadership},
     status, wellknown,
 };
@@ -50,11 +57,47 @@ impl Cluster {
     ///
     /// # Errors
     /// A directory that can't be read.
-    pub fn source(&self, root_namespace: &str, state: &Path) -> anyhow::Result<Source> {
+    pub fn source(&self, installation: &Installation, state: &Path) -> anyhow::Result<Source> {
         Ok(match self {
             Self::Directory(path) => Directory::open_saving(path, state.join(SAVED_MANIFESTS))?,
-            Self::Server { connection, .. } => Api::open(connection, followed(root_namespace))?,
+            Self::Server { connection, .. } => Api::open(connection, followed(installation))?,
         })
+    }
+
+    /// Reads the mesh configuration once, for the keys that take effect at start. Waits for the API server. An invalid
+    /// one counts as absent; the index reports it.
+    ///
+    /// # Errors
+    /// A directory that can't be read.
+    pub async fn mesh_config(
+        &self,
+        installation: &Installation,
+        state: &Path,
+    ) -> anyhow::Result<MeshConfig> {
+        let names = installation.mesh_config_maps();
+        let mut found = BTreeMap::new();
+        if let Some(client) = self.client() {
+            for name in &names {
+                if let Some(object) = installation.read(&client, "configmaps", name).await {
+                    found.insert(
+                        name.clone(),
+                        mesh_config::read(&serde_json::from_value(object)?),
+                    );
+                }
+            }
+        } else {
+            for event in self.source(installation, state)?.next().await.events {
+                if let Event::Applied(object) = &event
+                    && let Object::ConfigMap(config) = object
+                    && object.namespace() == installation.namespace
+                    && names.iter().any(|name| name == object.name())
+                {
+                    found.insert(object.name().to_owned(), mesh_config::read(config));
+                }
+            }
+        }
+        let first = names.iter().find_map(|name| found.remove(name)?.ok());
+        Ok(first.unwrap_or_default())
     }
 
     /// Writes conditions for who answers to these revisions; to be called within the runtime that shall write them.
@@ -89,7 +132,7 @@ impl Cluster {
     /// Whether it is for this replica to write. Of a directory it is.
     pub fn leadership(
         &self,
-        namespace: &str,
+        installation: &Installation,
         replica: &str,
         times: leader::LeaseTimes,
         drain: DrainSignal,
@@ -98,7 +141,7 @@ impl Cluster {
             None => (Leadership::alone(), None),
             Some(client) => {
                 let (leadership, campaign) =
-                    leader::campaign(client, namespace, replica, times, drain);
+                    leader::campaign(client, installation, replica, times, drain);
                 (leadership, Some(campaign))
             }
         }
@@ -114,7 +157,7 @@ impl Cluster {
 }
 
 /// What the index makes something of, and no more of it than it reads.
-fn followed(root_namespace: &str) -> impl Iterator<Item = Follow> {
+fn followed(installation: &Installation) -> impl Iterator<Item = Follow> {
     Kind::ALL.iter().filter_map(move |kind| match kind {
         Kind::Namespace | Kind::Node => Some(Follow::metadata(*kind)),
         // Services may be led to from everywhere: only Gateways would need grants.
@@ -123,9 +166,13 @@ fn followed(root_namespace: &str) -> impl Iterator<Item = Follow> {
         | Kind::HorizontalPodAutoscaler
         | Kind::PodDisruptionBudget
         | Kind::ReferenceGrant => None,
+        // A field selector cannot name two objects.
+        Kind::ConfigMap if installation.revision.is_some() => {
+            Some(Follow::all(*kind).within(&installation.namespace))
+        }
         Kind::ConfigMap => {
-            let name = wellknown::MESH_CONFIG;
-            let fields = format!("metadata.namespace={root_namespace},metadata.name={name}");
+            let (namespace, name) = (&installation.namespace, wellknown::MESH_CONFIG);
+            let fields = format!("metadata.namespace={namespace},metadata.name={name}");
             Some(Follow::all(*kind).only(fields))
         }
         kind => Some(Follow::all(*kind)),

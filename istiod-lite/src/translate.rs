@@ -6,6 +6,7 @@ pub mod authentication;
 pub mod backend_tls;
 pub mod bypass;
 pub mod destination_rule;
+pub mod mesh_defaults;
 pub mod network_gateway;
 pub mod peer_authentication;
 pub mod policy;

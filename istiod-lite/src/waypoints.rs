@@ -2,7 +2,8 @@
 //! Keeps a waypoint running for each Gateway of the class `istio-waypoint`: a Deployment, a Service and a ServiceAccount
 //! that are the Gateway's own, and an autoscaler and a disruption budget where it asks for them, by server-side apply; and
 //! the Gateway's status. The class itself is made where a cluster has none. What somebody changes or deletes is put
-//! back; with the Gateway they go, by the cluster's garbage collector. One replica does it: the one that leads.
+//! back; with the Gateway they go, by the cluster's garbage collector. One replica does it: the one that leads. While an
+//! istiod is live, only Gateways that name our revision are managed.
 //!
 //! ```text
 //!  Gateways, GatewayClasses, what was made ─► state (pure) ─┬─► plan, overlay ─► objects to apply
@@ -14,17 +15,20 @@ mod plan;
 mod state;
 mod status;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use cluster::{Client, Follow, Kind, ObjectKey, RequestError, Source};
 use http::{Request, header};
 use ops::shutdown::DrainSignal;
+use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-pub use self::plan::Settings;
+pub use self::plan::{PodSettings, Settings};
 use self::state::{State, Task};
-use crate::{controller, leader::Leadership, wellknown};
+use crate::{
+    controller, index::Index, installation, istiod::Detector, leader::Leadership, wellknown,
+};
 
 /// The name under which Istio writes such objects: whoever took over from it, or will, finds its own fields.
 const MANAGER: &str = "istio.io/gateway-controller";
@@ -57,27 +61,47 @@ pub async fn keep(
     mut source: Source,
     client: Client,
     settings: Settings,
-    leadership: Leadership,
+    (leadership, istiod): (Leadership, Detector),
+    index: Arc<RwLock<Index>>,
     drain: DrainSignal,
 ) {
     let mut state = State::new(settings);
     state.take(source.next().await);
     let mut failing = BTreeSet::new();
+    let mut reported = Vec::new();
     let mut looked: Option<Instant> = None;
     loop {
+        if state.set_istiod(istiod.presence()) {
+            looked = None;
+        }
+        state.discover(|namespace| index.read().discovers(namespace));
+        let unmanaged = state.unmanaged();
+        if unmanaged != reported {
+            index.write().set_unmanaged(unmanaged.clone());
+            reported = unmanaged;
+        }
         if leadership.is_held() {
             let due = looked.is_none_or(|at| at.elapsed() > LOOK_UP);
             if due {
                 looked = Some(Instant::now());
             }
             for object in state.lookups(due) {
-                let found = look_up(&client, &object).await;
+                let found = installation::get(&client, &path(&object)).await;
                 note(&mut failing, &object, found.as_ref().err());
                 if let Ok(found) = found {
                     state.learn(object, found);
                 }
             }
-            for task in state.due(controller::now(), due) {
+            let tasks = state.due(controller::now(), due);
+            if !tasks.is_empty() {
+                // What has to be repaired may be the work of an istiod that has just started.
+                istiod.refresh().await;
+                if state.set_istiod(istiod.presence()) {
+                    looked = None;
+                    continue;
+                }
+            }
+            for task in tasks {
                 if !leadership.is_held() {
                     break;
                 }
@@ -146,17 +170,6 @@ async fn remove(client: &Client, object: &ObjectKey, uid: &str) -> Result<Value,
         Err(error) => return Err(error),
     }
     Ok(Value::Null)
-}
-
-async fn look_up(client: &Client, object: &ObjectKey) -> Result<Option<Value>, RequestError> {
-    let path = path(object);
-    let request = Request::get(&path).body(Vec::new());
-    let request = request.map_err(|error| RequestError::Broken(format!("{path}: {error}")))?;
-    match client.call(request).await {
-        Ok(found) => Ok(Some(found)),
-        Err(error) if error.code() == Some(404) => Ok(None),
-        Err(error) => Err(error),
-    }
 }
 
 /// Where an object is, in the first version of its group. Its name is one that an API server knows.

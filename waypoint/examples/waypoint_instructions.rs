@@ -111,6 +111,7 @@ fn service(routes: usize) -> Service {
         hostname: "cart.shop.svc.cluster.local".into(),
         policies: Vec::new(),
         token_rules: Vec::new(),
+        default_retry: None,
         backends: Vec::new(),
         telemetry: None,
         ports: vec![port],

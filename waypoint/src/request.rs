@@ -203,8 +203,9 @@ impl Life<'_> {
 
         let (key, cookie) = self.affinity(&target, &head, &asked);
         let version = head.version;
-        let policy = RetryPolicy::safe();
-        let retry = forward.as_ref().map_or(&policy, |forward| forward.retry);
+        let safe = RetryPolicy::safe();
+        let default = port.as_ref().map_or(&safe, |port| &port.get().retry);
+        let retry = forward.as_ref().map_or(default, |forward| forward.retry);
         let timeouts = forward
             .as_ref()
             .map_or(Timeouts::default(), |forward| forward.timeouts);

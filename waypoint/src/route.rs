@@ -33,6 +33,7 @@ use spiffe::SpiffeId;
 
 use crate::authz::{BadPolicy, Policy};
 use crate::pattern;
+use crate::resilience::retry::RetryPolicy;
 use crate::resilience::traffic::TrafficPolicy;
 use crate::telemetry::{self, Telemetry};
 use crate::token::{BadRule, TokenRule};
@@ -276,6 +277,9 @@ pub enum BadService {
         /// Which field, and why.
         why: String,
     },
+    /// Its default retry policy is invalid.
+    #[error("default_{0}")]
+    Retry(String),
     /// Several kinds of routes, of which only one can apply.
     #[error("port {port}: a table of more than one kind of routes")]
     Mixed {
@@ -307,6 +311,8 @@ pub struct Port {
     pub protocol: Protocol,
     /// How the service's endpoints are chosen and spared where no route leads elsewhere.
     pub policy: Arc<TrafficPolicy>,
+    /// Of the requests that no route concerns.
+    pub retry: RetryPolicy,
     by_namespace: HashMap<Box<str>, Table>,
     for_all: Option<Table>,
 }
@@ -342,10 +348,15 @@ impl Service {
         }
         let policies = service.policies.iter().map(Policy::compile);
         let tokens = service.token_rules.iter().map(TokenRule::compile);
+        let retry =
+            RetryPolicy::compile(service.default_retry.as_ref()).map_err(BadService::Retry)?;
         let mut ports = HashMap::new();
         for port in &service.ports {
             let number = port_number(port.number)?;
-            if ports.insert(number, Port::compile(number, port)?).is_some() {
+            if ports
+                .insert(number, Port::compile(number, port, retry.clone())?)
+                .is_some()
+            {
                 return Err(BadService::PortTwice(number));
             }
         }
@@ -402,7 +413,11 @@ impl Service {
 }
 
 impl Port {
-    fn compile(number: u16, port: &proto::waypoint::Port) -> Result<Self, BadService> {
+    fn compile(
+        number: u16,
+        port: &proto::waypoint::Port,
+        retry: RetryPolicy,
+    ) -> Result<Self, BadService> {
         let unknown = |protocol| BadService::Protocol {
             port: number,
             protocol,
@@ -426,6 +441,7 @@ impl Port {
         let policy = policy.map_err(|why| BadService::Policy { port: number, why })?;
         Ok(Self {
             policy: Arc::new(policy),
+            retry,
             protocol: Protocol::known(port.protocol).ok_or_else(|| unknown(port.protocol))?,
             by_namespace,
             for_all,

@@ -4,6 +4,7 @@
 //! beside them; Kubernetes' own controllers; and the whole lab on such a server.
 
 mod admission;
+mod beside_istiod;
 mod certificates;
 #[path = "../lifetimes/clock.rs"]
 mod clock;

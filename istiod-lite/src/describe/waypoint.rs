@@ -21,6 +21,11 @@ pub(super) fn service(service: &wire::Service) -> Value {
     out.add("tokenRules", token_rules(&service.token_rules));
     let backends = service.backends.iter().map(self::service);
     out.add("backends", backends.collect::<Vec<_>>());
+    let retry = service.default_retry.as_ref();
+    out.add(
+        "defaultRetry",
+        retry.map(|retry| format!("{} times on {:?}", retry.attempts, retry.codes)),
+    );
     out.add("telemetry", service.telemetry.as_ref().map(telemetry));
     out.into()
 }

@@ -257,7 +257,7 @@ pub enum SameNamespace {
 }
 
 /// Whether a selector chooses an object with these labels. What it says in a way nobody knows chooses nothing.
-pub(super) fn selector_matches(selector: &kinds::LabelSelector, labels: &Labels) -> bool {
+pub(crate) fn selector_matches(selector: &kinds::LabelSelector, labels: &Labels) -> bool {
     let by_labels = selector
         .match_labels
         .as_ref()

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the index keeps of the mesh's own configuration: the ConfigMap `istio` of the
-//! root namespace, whose key `mesh` holds it as YAML. What isn't named here is for others.
+//! What the index keeps of MeshConfig: the YAML under the key `mesh` of the ConfigMap `istio` or `istio-<revision>`.
 
 mod providers;
+mod settings;
 
 use cluster::kinds;
 use k8s_openapi::api::core::v1 as core;
@@ -10,6 +10,8 @@ use proto::waypoint::{self as wire, PathNormalization};
 use serde::Deserialize;
 
 pub use self::providers::{Backend, Provider, ProviderKind};
+use self::settings::Keys;
+pub use self::settings::{DefaultProviders, Encoding, Settings, field};
 use super::{Labels, Problem, gateway::selector_matches};
 use crate::wellknown;
 
@@ -26,6 +28,10 @@ pub struct MeshConfig {
     pub trusted_hops: u32,
     /// Those that policies and telemetry refer to.
     pub providers: Vec<Provider>,
+    /// Only the namespaces that one of them matches are read; all if there is none.
+    pub discovery_selectors: Vec<kinds::LabelSelector>,
+    /// The other keys.
+    pub settings: Settings,
 }
 
 /// Who sees the ServiceEntries of a namespace.
@@ -125,15 +131,26 @@ pub fn read(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
         .and_then(|written| written.normalization);
     let normalization = path_normalization(normalization.as_deref())
         .map_err(|reason| at(".pathNormalization.normalization", reason))?;
-    let topology = written
-        .default_config
-        .and_then(|written| written.gateway_topology);
+    let discovery_selectors = written.discovery_selectors.unwrap_or_default();
+    if let Some(reason) = discovery_selectors.iter().find_map(fault) {
+        return Err(at(".discoverySelectors", reason));
+    }
+    let mut proxy = written.default_config.unwrap_or_default();
+    let mut topology = proxy.gateway_topology;
+    let others = topology
+        .iter_mut()
+        .flat_map(|topology| std::mem::take(&mut topology.other));
+    proxy
+        .other
+        .extend(others.map(|(key, value)| (format!("gatewayTopology.{key}"), value)));
     Ok(MeshConfig {
         visibility,
         path_normalization: normalization,
         trust_domain_aliases: written.trust_domain_aliases,
         trusted_hops: topology.map_or(0, |topology| topology.num_trusted_proxies),
         providers: providers::read(written.extension_providers),
+        discovery_selectors,
+        settings: settings::read(written.other, proxy.other),
     })
 }
 
@@ -159,6 +176,9 @@ struct Written {
     trust_domain_aliases: Vec<String>,
     default_config: Option<WrittenProxyConfig>,
     extension_providers: Vec<serde_json::Value>,
+    discovery_selectors: Option<Vec<kinds::LabelSelector>>,
+    #[serde(flatten)]
+    other: Keys,
 }
 
 #[derive(Deserialize)]
@@ -170,12 +190,16 @@ struct WrittenNormalization {
 #[serde(rename_all = "camelCase", default)]
 struct WrittenProxyConfig {
     gateway_topology: Option<WrittenTopology>,
+    #[serde(flatten)]
+    other: Keys,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase", default)]
 struct WrittenTopology {
     num_trusted_proxies: u32,
+    #[serde(flatten)]
+    other: Keys,
 }
 
 #[derive(Deserialize)]

@@ -76,9 +76,11 @@ pub(super) fn read(
         ));
         return None;
     };
+    // As in Istio, the TLS mode of a gateway that is only described here does not matter.
     let terminates = |listener: &kinds::Listener| {
         let mode = listener.tls.as_ref().and_then(|tls| tls.mode.as_deref());
-        listener.protocol == "HBONE" && mode.is_none_or(|mode| mode == "Terminate")
+        listener.protocol == "HBONE"
+            && (side == Side::Remote || mode.is_none_or(|mode| mode == "Terminate"))
     };
     let port = gateway
         .spec
@@ -248,7 +250,10 @@ mod tests {
         let tls = json!({"name": "x", "port": 15443, "protocol": "TLS"});
         check(listeners(tls), Err("spec.listeners"));
         let passing = json!({"name": "x", "port": 15008, "protocol": "HBONE", "tls": {"mode": "Passthrough"}});
-        check(listeners(passing), Err("spec.listeners"));
+        check(
+            listeners(passing),
+            Ok("net2 at 192.0.2.1 port 15008 as to-2-istio-remote"),
+        );
         let own_port =
             json!({"name": "x", "port": 15009, "protocol": "HBONE", "tls": {"mode": "Terminate"}});
         let expected = "net2 at 192.0.2.1 port 15009 as to-2-istio-remote";

@@ -24,10 +24,11 @@ pub enum Choice {
 }
 
 impl Choice {
-    /// Reads the labels of a Service, Pod or Namespace.
+    /// Reads the labels of a Service, Pod or Namespace. As in Istio, an empty name is one that no Gateway has: the
+    /// namespace's waypoint does not apply.
     pub fn read(labels: &Labels) -> Self {
         match labels.get(wellknown::USE_WAYPOINT).map(String::as_str) {
-            None | Some("") => Self::Unset,
+            None => Self::Unset,
             Some("none") => Self::None,
             Some(name) => Self::Named {
                 name: name.to_owned(),

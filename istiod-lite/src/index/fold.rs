@@ -8,6 +8,7 @@ use cluster::{Event, Kind, Object, ObjectKey};
 mod backend_tls;
 mod entries;
 mod foreign;
+mod mesh_config;
 mod policies;
 mod routes;
 mod telemetry;
@@ -20,7 +21,7 @@ use super::{
 };
 use crate::{
     facts::{
-        Labels, NamespacedName, Problem, Read, gateway, mesh_config, namespace, plugin, pod,
+        self, Labels, NamespacedName, Problem, Read, gateway, namespace, plugin, pod,
         policy::{self, Reach},
         service::{self, Service},
         service_entry,
@@ -96,8 +97,9 @@ impl Index {
             Object::WorkloadEntry(o) => {
                 self.set_workload_entry(&name, take(workload_entry::read(o), &mut problems));
             }
-            Object::ConfigMap(o) if self.is_mesh_config(&name) => match mesh_config::read(o) {
-                Ok(config) => self.set_mesh_config(config),
+            Object::ConfigMap(o) if self.is_mesh_config(&name) => match facts::mesh_config::read(o)
+            {
+                Ok(config) => self.fold_mesh_config(&name.name, Some(config)),
                 Err(problem) => problems.push(problem),
             },
             Object::ConfigMap(o) => {
@@ -193,7 +195,7 @@ impl Index {
             Kind::ServiceEntry => self.set_entry(&name, None),
             Kind::WorkloadEntry => self.set_workload_entry(&name, None),
             Kind::ConfigMap if self.is_mesh_config(&name) => {
-                self.set_mesh_config(mesh_config::MeshConfig::default())
+                self.fold_mesh_config(&name.name, None);
             }
             Kind::ConfigMap => self.fold_bundle(&name, None),
             Kind::Gateway => self.set_gateway(&name, None),
@@ -231,16 +233,13 @@ impl Index {
         self.set_route(&id, Some(route));
     }
 
-    fn is_mesh_config(&self, name: &NamespacedName) -> bool {
-        *name.namespace == *self.mesh.root_namespace && *name.name == *wellknown::MESH_CONFIG
-    }
-
     fn set_namespace(&mut self, name: &Arc<str>, facts: namespace::Namespace) {
         let visibility = self.visibility(name);
         let here = self.world.namespaces.entry(name.clone()).or_default();
         let before = std::mem::replace(&mut here.namespace, facts);
-        let concerns_all = **name == *self.mesh.root_namespace
-            && (before.network != here.namespace.network || before.bypass != here.namespace.bypass);
+        let concerns_all = (**name == *self.startup.installation.namespace
+            && before.network != here.namespace.network)
+            || (**name == *self.mesh.root_namespace && before.bypass != here.namespace.bypass);
         if before != here.namespace {
             let mut touched = BTreeSet::new();
             mark_namespace(name, here, &mut touched);

@@ -20,7 +20,7 @@ use crate::{
 impl Index {
     /// The network of this cluster's pods.
     pub(super) fn network(&self) -> &str {
-        let root = self.world.inhabitants(&self.mesh.root_namespace);
+        let root = self.world.inhabitants(&self.startup.installation.namespace);
         root.map_or("", |inhabitants| &inhabitants.namespace.network)
     }
 

@@ -33,6 +33,7 @@ use crate::{
         authentication::{Authentication, KeySource},
         backend_tls::BackendTls,
         destination_rule::DestinationRule,
+        mesh_defaults::MeshDefaults,
         policy::{Policy, TargetKey},
         route::{Host, ParentKey, Route, RouteId},
         telemetry::Telemetry,
@@ -53,6 +54,7 @@ pub(super) struct World {
     pub(super) peer_authentications: usize,
     pub(super) standings: BTreeMap<ObjectKey, Standing>,
     pub(super) mesh_config: MeshConfig,
+    pub(super) mesh_defaults: MeshDefaults,
     /// ServiceEntries by each of their hosts.
     pub(super) hosts: HashMap<Arc<str>, Claimants>,
     /// Policies by what they are for.

@@ -179,6 +179,18 @@ impl Told {
     }
 }
 
+/// Reads the mesh's locality setting at the field `at`, and adds what is not honoured to `problems`.
+pub fn default_locality(
+    given: &dr::LocalitySetting,
+    at: &str,
+    problems: &mut Vec<Problem>,
+) -> wire::LocalityPreference {
+    let mut told = Told::default();
+    let preference = locality::read(given, at, &mut told);
+    problems.append(&mut told.notes);
+    preference
+}
+
 /// Reads a DestinationRule.
 pub fn read(rule: &kinds::DestinationRule, mesh: &Mesh) -> Read<DestinationRule> {
     let spec = &rule.spec;

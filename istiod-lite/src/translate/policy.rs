@@ -283,12 +283,7 @@ fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Comp
                 }));
         }
         if whole || action == wire::Action::Deny {
-            let clauses = clauses
-                .into_iter()
-                .filter_map(|entries| clause(entries, action));
-            compiled.rules.push(wire::Rule {
-                clauses: clauses.collect(),
-            });
+            compiled.rules.extend(wire_rules(clauses, action));
         }
     }
     compiled
@@ -324,6 +319,39 @@ fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<Entry>> {
         )]);
     }
     clauses
+}
+
+/// A rule on the wire. Each source with both principals and trust domains becomes a rule of its own, with one clause for
+/// each of the two.
+fn wire_rules(clauses: Vec<Vec<Entry>>, action: wire::Action) -> Vec<wire::Rule> {
+    let has_both = |entry: &Entry| !entry.trust_domains.is_empty();
+    let (sources, others): (Vec<_>, Vec<_>) = clauses
+        .into_iter()
+        .partition(|entries| entries.iter().any(has_both));
+    let common: Vec<_> = others
+        .into_iter()
+        .filter_map(|entries| clause(entries, action))
+        .collect();
+    if sources.is_empty() {
+        return vec![wire::Rule { clauses: common }];
+    }
+    let rule = |own: Vec<wire::Clause>| wire::Rule {
+        clauses: [common.clone(), own].concat(),
+    };
+    let (split, rest): (Vec<_>, Vec<_>) = sources.into_iter().flatten().partition(has_both);
+    let split = split.into_iter().map(|entry| {
+        let domains = wire::Match {
+            principals: entry.trust_domains,
+            ..wire::Match::default()
+        };
+        rule(
+            [entry.conditions, domains]
+                .map(|one| wire::Clause { matches: vec![one] })
+                .into(),
+        )
+    });
+    let rest = (!rest.is_empty()).then(|| rule(clause(rest, action).into_iter().collect()));
+    split.chain(rest).collect()
 }
 
 /// A clause on the wire. In a DENY rule, an entry of which nothing is left might

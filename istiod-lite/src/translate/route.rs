@@ -37,8 +37,8 @@ use crate::facts::{NamespacedName, service::ServicePort};
 pub(crate) use hosts::{closeness, is_exported, names_of, pattern};
 pub use reference::{Parent, ParentKey, Reference, Unresolved};
 pub(crate) use values::{expression, fraction, is_token};
-pub(crate) use virtual_service::delegates;
 pub use virtual_service::{Connections, Ordered, Scoped, Virtual};
+pub(crate) use virtual_service::{default_retry, delegates};
 
 /// Names one route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

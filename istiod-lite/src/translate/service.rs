@@ -166,7 +166,7 @@ fn range(network: &str, range: IpNet) -> wire::NetworkAddress {
     }
 }
 
-fn inherited(own: Distribution, said: Said, namespace: &Namespace) -> Distribution {
+pub(crate) fn inherited(own: Distribution, said: Said, namespace: &Namespace) -> Distribution {
     namespace
         .distribution
         .filter(|_| said == Said::No)

@@ -8,6 +8,7 @@
 //! The narrower one counts, section by section (access logs, tracing) and there field by field; of two in one place, the older.
 //! What of it can't be honoured is told, and the rest holds: a filter that is not understood filters nothing.
 
+mod defaults;
 mod expression;
 mod merge;
 mod provider;
@@ -18,6 +19,7 @@ use proto::waypoint as wire;
 use super::policy::{Target, TargetKey};
 use crate::facts::Problem;
 
+pub use defaults::{default_format, defaults};
 pub(crate) use expression::describe;
 pub use merge::{connections, merge};
 pub use provider::{Sink, provider, sink};

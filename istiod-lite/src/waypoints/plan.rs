@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What is made for a Gateway: pure. In: the Gateway and what holds for all of them. Out: objects, as they are applied.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use cluster::{Kind, ObjectKey, kinds};
 use serde_json::{Value, json};
@@ -34,8 +34,8 @@ const GRACE: u32 = 30;
 /// What holds for all waypoints.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The image of their program.
-    pub image: String,
+    /// Their pods.
+    pub pods: PodSettings,
     /// This cluster's id.
     pub cluster_id: String,
     /// The domain under which services are named.
@@ -48,6 +48,40 @@ pub struct Settings {
     pub revisions: Vec<String>,
     /// The namespace whose label says which network this cluster is on, and which holds what a class adds.
     pub root_namespace: String,
+}
+
+/// How the pods of all waypoints are run.
+#[derive(Debug, Clone)]
+pub struct PodSettings {
+    /// The image of their program.
+    pub image: String,
+    /// None leaves it to Kubernetes.
+    pub pull_policy: Option<String>,
+    /// Secrets of each Gateway's own namespace.
+    pub pull_secrets: Vec<String>,
+    /// The user and group ID; None where the platform assigns them, as OpenShift does.
+    pub user: Option<u32>,
+}
+
+impl PodSettings {
+    /// Istio's ID for proxies.
+    pub const DEFAULT_USER: u32 = 1337;
+
+    fn apply(&self, pod: &mut Value) {
+        if let Some(user) = self.user {
+            for field in ["runAsUser", "runAsGroup"] {
+                pod["securityContext"][field] = json!(user);
+                pod["containers"][0]["securityContext"][field] = json!(user);
+            }
+        }
+        if let Some(policy) = &self.pull_policy {
+            pod["containers"][0]["imagePullPolicy"] = json!(policy);
+        }
+        if !self.pull_secrets.is_empty() {
+            let secrets = self.pull_secrets.iter();
+            pod["imagePullSecrets"] = secrets.map(|name| json!({"name": name})).collect();
+        }
+    }
 }
 
 /// What a Gateway's objects are called.
@@ -94,7 +128,10 @@ pub(super) fn objects(
 ) -> Result<Vec<(ObjectKey, Value)>, String> {
     let names = Names::of(gateway);
     let common = Common::of(gateway, network);
-    let workload = deployment(gateway, &common, settings, &names);
+    let mut workload = deployment(gateway, &common, settings, &names);
+    settings
+        .pods
+        .apply(&mut workload["spec"]["template"]["spec"]);
     let mut made = vec![
         (Kind::ServiceAccount, "v1", account(&common)),
         (Kind::Deployment, "apps/v1", workload),
@@ -246,13 +283,26 @@ fn service(gateway: &kinds::Gateway, common: &Common) -> Result<Value, String> {
     }));
     let mut metadata = common.metadata();
     metadata["annotations"][wellknown::TRAFFIC_DISTRIBUTION] = json!("PreferClose");
-    Ok(json!({
+    let mut service = json!({
         "metadata": metadata,
         "spec": {
             "type": kind, "ipFamilyPolicy": "PreferDualStack", "ports": ports,
             "selector": { wellknown::GATEWAY_NAME: common.gateway },
         },
-    }))
+    });
+    if let Some(ip) = requested_ip(gateway).filter(|_| kind == "LoadBalancer") {
+        service["spec"]["loadBalancerIP"] = json!(ip);
+    }
+    Ok(service)
+}
+
+/// The one IP address in `spec.addresses`. As in Istio, only a Service of type LoadBalancer uses it.
+pub(super) fn requested_ip(gateway: &kinds::Gateway) -> Option<IpAddr> {
+    let [address] = &gateway.spec.addresses[..] else {
+        return None;
+    };
+    let is_ip = matches!(address.address_type.as_deref(), None | Some("IPAddress"));
+    address.value.parse().ok().filter(|_| is_ip)
 }
 
 /// Whether this is what a waypoint listens for, whatever else it is told to.
@@ -300,8 +350,7 @@ fn deployment(
                     "automountServiceAccountToken": false,
                     "terminationGracePeriodSeconds": GRACE,
                     "securityContext": {
-                        "runAsNonRoot": true, "runAsUser": 1337, "runAsGroup": 1337,
-                        "seccompProfile": {"type": "RuntimeDefault"},
+                        "runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"},
                     },
                     "containers": [container(common, settings)],
                     "volumes": [
@@ -344,7 +393,7 @@ fn container(common: &Common, settings: &Settings) -> Value {
     let env: Vec<Value> = said.into_iter().chain(known).collect();
     let ready = json!({"path": "/healthz/ready", "port": STATUS_PORT});
     json!({
-        "name": "istio-proxy", "image": settings.image, "args": ["proxy", "waypoint"], "env": env,
+        "name": "istio-proxy", "image": settings.pods.image, "args": ["proxy", "waypoint"], "env": env,
         "ports": [
             {"name": "metrics", "containerPort": METRICS_PORT, "protocol": "TCP"},
             {"name": "status-port", "containerPort": STATUS_PORT, "protocol": "TCP"},
@@ -355,7 +404,7 @@ fn container(common: &Common, settings: &Settings) -> Value {
             "requests": {"cpu": "100m", "memory": "128Mi"}, "limits": {"cpu": "2", "memory": "1Gi"},
         },
         "securityContext": {
-            "runAsNonRoot": true, "runAsUser": 1337, "runAsGroup": 1337, "privileged": false,
+            "runAsNonRoot": true, "privileged": false,
             "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true,
             "capabilities": {"drop": ["ALL"]},
         },

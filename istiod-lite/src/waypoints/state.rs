@@ -14,14 +14,17 @@ use super::{
     plan::{self, Names, Settings},
     status::{self, Found, Standing},
 };
-use crate::{facts::annotation, wellknown};
+use crate::{
+    facts::{Problem, annotation},
+    installation::DEFAULT_REVISION,
+    istiod::Presence,
+    wellknown,
+};
 
 /// Gateways of this class are waypoints.
 pub(super) const CLASS: &str = "istio-waypoint";
 /// What our way to make waypoints is counted as among Istio's: Gateways that ask for a later one are not ours.
 const VERSION: u32 = 5;
-/// What says nothing of a revision is for the control plane that answers to this one.
-const DEFAULT_REVISION: &str = "default";
 
 /// What is to be done about one object.
 #[derive(Debug, PartialEq)]
@@ -47,6 +50,9 @@ impl Task {
 #[derive(Debug)]
 pub(super) struct State {
     settings: Settings,
+    istiod: Presence,
+    /// Namespaces with Gateways that the mesh's discovery selectors leave out.
+    undiscovered: BTreeSet<String>,
     network: String,
     /// The revision that a namespace is for, where it says so.
     revisions: BTreeMap<String, String>,
@@ -76,6 +82,8 @@ impl State {
     pub(super) fn new(settings: Settings) -> Self {
         Self {
             settings,
+            istiod: Presence::Absent,
+            undiscovered: BTreeSet::new(),
             network: String::new(),
             revisions: BTreeMap::new(),
             gateways: BTreeMap::new(),
@@ -85,6 +93,54 @@ impl State {
             made: BTreeMap::new(),
             known: BTreeMap::new(),
         }
+    }
+
+    /// Returns whether that is a change.
+    pub(super) fn set_istiod(&mut self, istiod: Presence) -> bool {
+        let changed = self.istiod != istiod;
+        self.istiod = istiod;
+        changed
+    }
+
+    pub(super) fn discover(&mut self, is_selected: impl Fn(&str) -> bool) {
+        let namespaces = self.gateways.keys().filter_map(|key| key.namespace.clone());
+        self.undiscovered = namespaces.filter(|name| !is_selected(name)).collect();
+    }
+
+    fn is_waypoint(&self, gateway: &kinds::Gateway) -> bool {
+        let namespace = gateway.metadata.namespace.as_deref().unwrap_or_default();
+        gateway.spec.gateway_class_name == CLASS && !self.undiscovered.contains(namespace)
+    }
+
+    /// The waypoint Gateways that are left to a live istiod, or that lost their controller with it.
+    pub(super) fn unmanaged(&self) -> Vec<(ObjectKey, Problem)> {
+        let own = self
+            .settings
+            .revisions
+            .iter()
+            .find(|own| self.is_ours_beside_istiod(own));
+        let fix = match own {
+            Some(own) => format!("set the label to {own:?} to have it managed here"),
+            None => {
+                "to have it managed here, add a name to REVISION and set the label to it".to_owned()
+            }
+        };
+        let situation = match self.istiod {
+            Presence::Absent => return Vec::new(),
+            Presence::Live(_) => "is left to the live istiod",
+            Presence::Gone => "is not this control plane's, and istiod is gone",
+        };
+        let waypoints = self
+            .gateways
+            .iter()
+            .filter(|(_, one)| self.is_waypoint(one));
+        let problems = waypoints.filter_map(|(key, gateway)| {
+            let revision = self.revision_of(gateway);
+            let field = format!("metadata.labels[{}]", wellknown::REVISION);
+            let reason = format!("revision {revision:?} {situation}; {fix}");
+            (!self.manages(revision)).then(|| (key.clone(), Problem::new(field, reason)))
+        });
+        problems.collect()
     }
 
     pub(super) fn take(&mut self, batch: Batch) {
@@ -205,11 +261,12 @@ impl State {
         let mut tasks = Vec::new();
         let look = std::mem::take(&mut self.class_is_gone) || time_to_look;
         let class = ObjectKey::cluster_wide(Kind::GatewayClass, CLASS);
-        if look && !self.classes.contains_key(&class) {
+        let writes_classes = !self.istiod.is_live();
+        if writes_classes && look && !self.classes.contains_key(&class) {
             tasks.push(plan::class(class));
         }
         for (key, class) in &self.classes {
-            if class.spec.controller_name == wellknown::MESH_CONTROLLER {
+            if writes_classes && class.spec.controller_name == wellknown::MESH_CONTROLLER {
                 tasks.extend(status::of_class(key, class, now));
             }
         }
@@ -336,7 +393,7 @@ impl State {
         Overlay::read(&data.collect()).map_err(|why| format!("{key}: {why}"))
     }
 
-    fn is_ours(&self, gateway: &kinds::Gateway) -> bool {
+    fn revision_of<'a>(&'a self, gateway: &'a kinds::Gateway) -> &'a str {
         let meta = &gateway.metadata;
         let labels = meta.labels.as_ref();
         let said = labels.and_then(|labels| labels.get(wellknown::REVISION));
@@ -346,12 +403,32 @@ impl State {
         };
         let revision = said.or_else(of_namespace).map(String::as_str);
         let revision = revision.filter(|revision| !revision.is_empty());
-        let revision = revision.unwrap_or(DEFAULT_REVISION);
+        revision.unwrap_or(DEFAULT_REVISION)
+    }
+
+    /// Whether the Gateways of a revision are ours now.
+    fn manages(&self, revision: &str) -> bool {
+        let is_own = self.settings.revisions.iter().any(|own| own == revision);
+        match self.istiod {
+            Presence::Absent => is_own,
+            Presence::Live(_) => is_own && self.is_ours_beside_istiod(revision),
+            Presence::Gone => is_own || revision == DEFAULT_REVISION,
+        }
+    }
+
+    /// Whether no live istiod can answer to one of our revisions. Any of them may have the tag `default`.
+    fn is_ours_beside_istiod(&self, own: &str) -> bool {
+        own != DEFAULT_REVISION
+            && !matches!(&self.istiod, Presence::Live(revisions) if revisions.contains(own))
+    }
+
+    fn is_ours(&self, gateway: &kinds::Gateway) -> bool {
+        let meta = &gateway.metadata;
         let version = annotation(meta, wellknown::CONTROLLER_VERSION);
         let ours = |text: &str| text.parse::<u32>().is_ok_and(|version| version <= VERSION);
-        gateway.spec.gateway_class_name == CLASS
+        self.is_waypoint(gateway)
             && meta.deletion_timestamp.is_none()
-            && self.settings.revisions.iter().any(|own| own == revision)
+            && self.manages(self.revision_of(gateway))
             && version.is_none_or(ours)
     }
 }
@@ -379,7 +456,8 @@ fn wish(gateway: &kinds::Gateway, domain: &str) -> Wish {
             }
             Wish::Manual(ObjectKey::namespaced(Kind::Service, namespace, name))
         }
-        [_] => refused("only a Hostname can be asked for: that of a Service that is there"),
+        [_] if plan::requested_ip(gateway).is_some() => Wish::Managed,
+        [_] => refused("is neither an IP address nor the Hostname of a Service"),
         _ => refused("only one address can be asked for"),
     }
 }

@@ -11,13 +11,15 @@ use bytes::Bytes;
 use http::Response;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
-use proto::waypoint::{HttpRule, Protocol, Retry, Timeouts, http_backend::Target};
+use mesh::NamespacedHostname;
+use proto::waypoint::{self as wire, HttpRule, Protocol, Retry, Timeouts, http_backend::Target};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use waypoint::body::{self, AnyBody};
+use waypoint::route;
 
 use crate::clients::{http2_client, http2_server, request};
-use crate::harness::{World, answer, soon};
+use crate::harness::{World, answer, host, soon};
 use crate::rules::{destination, to};
 
 async fn routed(app: SocketAddr, mut rule: HttpRule) -> (World, SocketAddr) {
@@ -82,6 +84,33 @@ async fn a_body_is_sent_again_up_to_the_limit() {
             expected
         );
     }
+}
+
+#[tokio::test]
+async fn without_a_route_the_default_policy_of_the_service_applies() {
+    let (world, to) = flaky().await;
+    let service = route::Service::compile(&wire::Service {
+        namespace: "shop".into(),
+        hostname: host("app").to_string(),
+        ports: vec![wire::Port {
+            number: 80,
+            protocol: Protocol::Grpc.into(),
+            ..wire::Port::default()
+        }],
+        default_retry: Some(Retry {
+            attempts: 1,
+            grpc_codes: vec![14],
+            ..Retry::default()
+        }),
+        ..wire::Service::default()
+    });
+    let key = NamespacedHostname::new("shop", host("app"));
+    world
+        .state
+        .update_served(vec![(key, Ok(service.unwrap()))], &[]);
+    let mut client = http2_client(&world, to).await;
+    let response = soon(client.send_request(request("/unary", body::text("again")))).await;
+    assert_eq!(answer(response.unwrap()).await.body, "again");
 }
 
 #[tokio::test]

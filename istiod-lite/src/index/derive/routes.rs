@@ -62,7 +62,8 @@ impl Index {
             virtuals: &self.virtuals_for(hostname, namespace, binding),
         };
         let backends = self.foreign_backends(&served);
-        let message = serving::service(served, self);
+        let mut message = serving::service(served, self);
+        self.world.mesh_defaults.add_retry(&mut message);
         let name = workload::host_key(namespace, hostname);
         let each = waypoints.into_iter().map(|waypoint| {
             let mut own = message.clone();

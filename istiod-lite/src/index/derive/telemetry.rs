@@ -45,7 +45,8 @@ impl Index {
         ];
         let broad = namespaces.into_iter().flatten().filter_map(of_namespace);
         let narrow = targets.iter().flatten().filter_map(named);
-        let levels: Vec<&Telemetry> = broad.chain(narrow).collect();
+        let defaults = self.world.mesh_defaults.telemetry.iter();
+        let levels: Vec<&Telemetry> = defaults.chain(broad).chain(narrow).collect();
         telemetry::merge(&levels, |name| self.sink(name))
     }
 
@@ -76,8 +77,9 @@ impl Index {
     }
 
     /// A provider of the mesh's configuration.
-    fn sink(&self, name: &str) -> Result<Sink, String> {
-        telemetry::sink(name, |name| {
+    pub(in crate::index) fn sink(&self, name: &str) -> Result<Sink, String> {
+        let format = self.world.mesh_defaults.log_format.as_ref();
+        telemetry::sink(name, format, |name| {
             let mut providers = self.world.mesh_config.providers.iter();
             let found = providers.find(|provider| provider.name == name)?;
             Some(match &found.kind {

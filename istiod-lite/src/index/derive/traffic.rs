@@ -12,6 +12,7 @@ use crate::{
         endpoint::is_server_name,
         plugin::{Covers, Fails, Target},
         selects,
+        service::Distribution,
         service_entry::Resolution,
     },
     status::{self, Verdict},
@@ -21,6 +22,7 @@ use crate::{
             ParentKey, Route, RouteId, Rules, Unresolved, is_exported, names_of,
             serving::{Attached, Closed},
         },
+        service,
         waypoint::Binding,
         workload::{self, WrittenIn},
     },
@@ -105,7 +107,7 @@ impl Index {
                 tls: Some(tls),
                 ..wire::TrafficPolicy::default()
             });
-            return Ok(begun.map(Box::new));
+            return Ok(self.with_mesh_locality(begun, host, owner).map(Box::new));
         };
         if !rule.closed.is_empty() {
             let words = format!(
@@ -118,7 +120,7 @@ impl Index {
         if let Some(tls) = tls {
             policy.get_or_insert_default().tls = Some(tls);
         }
-        policy
+        self.with_mesh_locality(policy, host, owner)
             .map(|policy| self.with_server_name(policy, host, owner))
             .transpose()
     }
@@ -148,7 +150,48 @@ impl Index {
             }),
             ..policy
         };
-        self.with_server_name(policy, host, namespace)
+        let policy = self.with_mesh_locality(Some(policy), host, namespace);
+        self.with_server_name(policy.unwrap_or_default(), host, namespace)
+    }
+
+    /// Adds the mesh's locality setting, unless the policy or the service's traffic distribution has its own.
+    fn with_mesh_locality(
+        &self,
+        mut policy: Option<wire::TrafficPolicy>,
+        host: &str,
+        namespace: &str,
+    ) -> Option<wire::TrafficPolicy> {
+        if let Some(locality) = self.world.mesh_defaults.locality(policy.as_ref())
+            && self.distribution(host, namespace) == Distribution::Any
+        {
+            let balancer = policy
+                .get_or_insert_default()
+                .load_balancer
+                .get_or_insert_default();
+            balancer.locality = Some(locality.clone());
+        }
+        policy
+    }
+
+    fn distribution(&self, host: &str, namespace: &str) -> Distribution {
+        let Some(here) = self.world.inhabitants(namespace) else {
+            return Distribution::Any;
+        };
+        let service = self
+            .name_of_host(host)
+            .filter(|service| *service.namespace == *namespace);
+        let service = service.and_then(|service| here.services.get(&service.name));
+        let own = service.map(|service| (service.distribution, service.distribution_said));
+        let own = own.or_else(|| {
+            let entries = self
+                .claimants(host)
+                .filter(|(name, _)| *name.namespace == *namespace);
+            let (_, entry) = entries.min_by_key(|(name, entry)| (entry.created, *name))?;
+            Some((entry.distribution, entry.distribution_said))
+        });
+        own.map_or(Distribution::Any, |(own, said)| {
+            service::inherited(own, said, &here.namespace)
+        })
     }
 
     /// Completes a policy whose TLS names no server. That is the host, or under a DYNAMIC_DNS wildcard the one that the

@@ -5,10 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{Index, Subject};
 use crate::{
-    facts::{
-        NamespacedName, mesh_config::MeshConfig, service_entry::ServiceEntry,
-        workload_entry::WorkloadEntry,
-    },
+    facts::{NamespacedName, service_entry::ServiceEntry, workload_entry::WorkloadEntry},
     index::addresses::{Claim, Rank},
     translate::route::ParentKey,
 };
@@ -122,29 +119,6 @@ impl Index {
             self.mark_subsets_of(&name.namespace, &labels);
         }
         self.forget_deserted(&name.namespace);
-    }
-
-    pub(super) fn set_mesh_config(&mut self, config: MeshConfig) {
-        if self.world.mesh_config == config {
-            return;
-        }
-        if self.world.mesh_config.providers != config.providers {
-            let targeted = self.world.policies_by_target.values().flatten().cloned();
-            self.dirty.extend(targeted.map(Subject::Policy));
-        }
-        let tells = self.world.mesh_config.providers != config.providers;
-        self.world.mesh_config = config;
-        if tells {
-            self.mark_telemetry();
-        }
-        let gateways = self.world.gateways_by_class.values().flatten().cloned();
-        self.dirty.extend(gateways.map(Subject::Waypoint));
-        let with_entries = self.world.namespaces.iter();
-        let with_entries = with_entries.filter(|(_, here)| !here.entries.is_empty());
-        let names: Vec<_> = with_entries.map(|(name, _)| name.clone()).collect();
-        for name in names {
-            self.mark_entries_of(&name);
-        }
     }
 
     /// Marks all that depends on who sees the ServiceEntries of a namespace.

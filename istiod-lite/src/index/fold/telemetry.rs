@@ -27,7 +27,7 @@ impl Index {
 
     /// Marks what is made of the mesh's providers.
     pub(super) fn mark_telemetry(&mut self) {
-        if !self.world.telemetries.is_empty() {
+        if !self.world.telemetries.is_empty() || self.world.mesh_defaults.telemetry.is_some() {
             let all = self.world.telemetries.keys().cloned();
             self.dirty.extend(all.map(Subject::Telemetry));
             self.mark_told();
@@ -49,7 +49,7 @@ impl Index {
     }
 
     /// Marks what waypoints and nodes are told.
-    fn mark_told(&mut self) {
+    pub(super) fn mark_told(&mut self) {
         let namespaces = self.world.telemetries.keys();
         let namespaces = namespaces.map(|name| Subject::ConnectionLogs(name.namespace.clone()));
         self.dirty.extend(namespaces);

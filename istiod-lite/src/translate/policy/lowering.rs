@@ -71,6 +71,7 @@ fn written(rule: &Value, asked: &Asked, unread: Unread) -> bool {
             let key = when["key"].as_str().expect("a key");
             let field = match key {
                 "source.namespace" => "namespaces",
+                "source.trustDomain" => "trustDomains",
                 "destination.port" => "ports",
                 other => other,
             };
@@ -90,6 +91,7 @@ fn field_holds(field: &str, values: &Value, asked: &Asked, unread: Unread) -> bo
         .filter_map(Value::as_str);
     let found = texts.any(|text| match field.as_str() {
         "principals" => text_matches(text, &asked.principal()),
+        "trustdomains" => text_matches(text, "cluster.local"),
         "namespaces" => text_matches(text, asked.namespace),
         "methods" => text_matches(text, asked.method),
         "paths" => text_matches(text, asked.path),
@@ -197,6 +199,11 @@ fn any_rule() -> impl Strategy<Value = Value> {
     const SOURCE: &[(&str, &[&str])] = &[
         ("principals", &["cluster.local/ns/a/sa/x", "*/sa/y"]),
         ("notPrincipals", &["cluster.local/ns/a*"]),
+        (
+            "trustDomains",
+            &["cluster.local", "cluster", "cluster*", "other*"],
+        ),
+        ("notTrustDomains", &["cluster.local", "cluster", "*"]),
         ("namespaces", &["a", "*b"]),
         ("notNamespaces", &["a*", "ab"]),
         ("ipBlocks", &["10.0.0.0/31", "10.0.0.2/32", "10.0.0.0/99"]),
@@ -212,6 +219,7 @@ fn any_rule() -> impl Strategy<Value = Value> {
     ];
     const WHEN: &[(&str, &[&str])] = &[
         ("source.namespace", &["a", "ab"]),
+        ("source.trustDomain", &["cluster.local", "other"]),
         ("destination.port", &["80", "x"]),
         ("request.headers[x]", &["one", "*"]),
     ];
@@ -234,6 +242,22 @@ fn any_rule() -> impl Strategy<Value = Value> {
         }
         rule
     })
+}
+
+#[test]
+fn trust_domains_are_enforced_as_written_unless_one_is_a_suffix() {
+    let acceptance = |source: Value| {
+        let policy = json!({
+            "metadata": {"name": "p", "namespace": "ns"}, "spec": {"rules": [{"from": [{"source": source}]}]},
+        });
+        let policy = serde_json::from_value(policy).expect("a policy");
+        translate(&policy, "istio-system").facts.acceptance
+    };
+    let all =
+        json!({"principals": ["*/sa/x"], "trustDomains": ["a", "b*"], "notTrustDomains": ["bad"]});
+    assert_eq!(acceptance(all), Acceptance::Accepted);
+    let suffix = acceptance(json!({"trustDomains": ["*.example"]}));
+    assert!(matches!(suffix, Acceptance::Stricter(_)), "{suffix:?}");
 }
 
 proptest! {

@@ -13,6 +13,8 @@ use crate::facts::Problem;
 pub(super) struct Entry {
     /// What a connection must fulfil.
     pub conditions: wire::Match,
+    /// Its trust domains, where `conditions` has principals too. One match cannot hold both lists.
+    pub trust_domains: Vec<wire::StringMatch>,
     /// Attributes that ztunnel can't see.
     pub attributes: Vec<String>,
     /// Values and fields that can't be read.
@@ -123,9 +125,6 @@ pub(super) fn source(from: &kinds::RuleFrom, path: &str, namespace: &str) -> Ent
         ("notRequestPrincipals", &source.not_request_principals),
         ("remoteIpBlocks", &source.remote_ip_blocks),
         ("notRemoteIpBlocks", &source.not_remote_ip_blocks),
-        // Not of HTTP, but there is no such condition on the wire either.
-        ("trustDomains", &source.trust_domains),
-        ("notTrustDomains", &source.not_trust_domains),
     ] {
         entry.unsupported(attribute, values);
     }
@@ -163,6 +162,21 @@ pub(super) fn source(from: &kinds::RuleFrom, path: &str, namespace: &str) -> Ent
         ..wire::Match::default()
     };
     entry.conditions = conditions;
+    let domains = entry.any_of(
+        &source.trust_domains,
+        &field("trustDomains"),
+        values::trust_domain,
+    );
+    match entry.conditions.principals.is_empty() {
+        true => entry.conditions.principals = domains,
+        false => entry.trust_domains = domains,
+    }
+    let excluded = entry.none_of(
+        &source.not_trust_domains,
+        &field("notTrustDomains"),
+        values::trust_domain,
+    );
+    entry.conditions.not_principals.extend(excluded);
     note_empty(&mut entry, &path);
     entry
 }
@@ -189,6 +203,11 @@ pub(super) fn condition(when: &kinds::RuleCondition, path: &str) -> Entry {
             entry.conditions.principals = entry.any_of(&when.values, &yes, values::text);
             entry.conditions.not_principals = entry.none_of(&when.not_values, &no, values::text);
         }
+        "source.trustDomain" => {
+            entry.conditions.principals = entry.any_of(&when.values, &yes, values::trust_domain);
+            entry.conditions.not_principals =
+                entry.none_of(&when.not_values, &no, values::trust_domain);
+        }
         "destination.ip" => {
             entry.conditions.destination_ips = entry.any_of(&when.values, &yes, values::ip_block);
             entry.conditions.not_destination_ips =
@@ -209,7 +228,7 @@ pub(super) fn condition(when: &kinds::RuleCondition, path: &str) -> Entry {
 fn is_seen_elsewhere(key: &str) -> bool {
     matches!(
         key,
-        "remote.ip" | "source.serviceAccount" | "source.trustDomain" | "connection.sni"
+        "remote.ip" | "source.serviceAccount" | "connection.sni"
     ) || key.starts_with("request.")
         || key.starts_with("experimental.envoy.filters.")
 }

@@ -19,6 +19,8 @@ pub(super) enum Unreadable {
     Port,
     /// It is not `account` or `namespace/account`.
     ServiceAccount,
+    /// It is no trust domain that a principal's prefix can stand for.
+    TrustDomain,
 }
 
 impl Unreadable {
@@ -27,6 +29,9 @@ impl Unreadable {
             Self::Empty => "is empty".to_owned(),
             Self::IpBlock => format!("{text:?} is neither an IP address nor a CIDR block"),
             Self::Port => format!("{text:?} is no port number"),
+            Self::TrustDomain => format!(
+                "{text:?} is not a trust domain that ztunnel can match: a name, a prefix* or *"
+            ),
             Self::ServiceAccount => {
                 format!("{text:?} is neither a service account nor namespace/account")
             }
@@ -51,6 +56,18 @@ pub(super) fn text(text: &str) -> Result<wire::StringMatch, Unreadable> {
     Ok(wire::StringMatch {
         match_type: Some(match_type),
     })
+}
+
+/// A trust domain, as a match on principals. The wire has no form for a domain's suffix.
+pub(super) fn trust_domain(domain: &str) -> Result<wire::StringMatch, Unreadable> {
+    let prefix = domain.strip_suffix('*');
+    if domain.is_empty() || prefix.unwrap_or(domain).contains(['*', '/']) {
+        return Err(Unreadable::TrustDomain);
+    }
+    match prefix {
+        Some(_) => text(domain),
+        None => text(&format!("{domain}/*")),
+    }
 }
 
 /// An address, or a block of them. Host bits are kept as written.

@@ -174,6 +174,7 @@ pub fn service(served: Served<'_>, resolver: &impl Resolver) -> wire::Service {
         policies: served.policies.clone(),
         token_rules: served.token_rules.clone(),
         telemetry: None,
+        default_retry: None,
         backends: Vec::new(),
     }
 }

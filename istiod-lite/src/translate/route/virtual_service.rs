@@ -28,6 +28,7 @@ mod location;
 mod retry;
 
 pub(crate) use delegation::delegates;
+pub(crate) use retry::default_retry;
 
 /// Rules of each kind.
 const MAX_RULES: usize = 512;

@@ -30,18 +30,23 @@ pub enum Sink {
     Zipkin,
 }
 
-/// A provider by its name; some are there without being configured.
+/// A provider by its name; `envoy` is there without being configured, and logs in `format` if that is given.
 ///
 /// # Errors
 /// Why nothing can be sent to it.
 pub fn sink(
     name: &str,
+    format: Option<&Format>,
     configured: impl FnOnce(&str) -> Option<Result<Sink, String>>,
 ) -> Result<Sink, String> {
     match configured(name) {
         Some(found) => found,
         None if name == ENVOY => Ok(Sink::Log(wire::AccessLog {
-            format: Some(Format::Text(DEFAULT_TEXT.to_owned())),
+            format: Some(
+                format
+                    .cloned()
+                    .unwrap_or_else(|| Format::Text(DEFAULT_TEXT.to_owned())),
+            ),
             ..wire::AccessLog::default()
         })),
         None => Err("is not among the mesh's extensionProviders".to_owned()),

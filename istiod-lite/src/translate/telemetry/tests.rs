@@ -21,7 +21,7 @@ fn sound(spec: Value) -> Telemetry {
 
 /// Providers as a mesh may have them.
 fn named(name: &str) -> Result<Sink, String> {
-    sink(name, configured)
+    sink(name, None, configured)
 }
 
 fn configured(name: &str) -> Option<Result<Sink, String>> {

@@ -4,7 +4,12 @@ use super::*;
 
 fn settings() -> Settings {
     Settings {
-        image: "registry.example/waypoint:1".to_owned(),
+        pods: plan::PodSettings {
+            image: "registry.example/waypoint:1".to_owned(),
+            pull_policy: None,
+            pull_secrets: Vec::new(),
+            user: Some(1337),
+        },
         cluster_id: "one".to_owned(),
         cluster_domain: "cluster.local".to_owned(),
         trust_domain: "cluster.local".to_owned(),
@@ -226,9 +231,9 @@ fn what_can_not_be_had_is_said_and_nothing_is_made() {
         ),
         (service_type, "InvalidParameters", "none of ClusterIP"),
         (
-            address("IPAddress", "10.0.0.1"),
+            address("NamedAddress", "10.0.0.1"),
             "UnsupportedAddress",
-            "only a Hostname",
+            "neither an IP address",
         ),
         (
             address("Hostname", "../../a"),
@@ -447,4 +452,95 @@ fn the_class_is_described_within_the_64_bytes_that_the_gateway_api_allows() {
     };
     let description = body["spec"]["description"].as_str().unwrap();
     assert!(description.len() <= 64, "{description}");
+}
+
+#[test]
+fn beside_a_live_istiod_only_gateways_that_name_our_revision_are_managed() {
+    let live = |revision: &str| Presence::Live(BTreeSet::from([revision.to_owned()]));
+    for (ours, label, istiod, is_managed, is_reported) in [
+        ("default", "", live("default"), false, true),
+        ("default", "default", live("1-30"), false, true),
+        ("default", "", Presence::Gone, true, false),
+        ("culvert,default", "", live("default"), false, true),
+        ("culvert", "culvert", live("default"), true, false),
+        ("culvert", "culvert", live("culvert"), false, true),
+        ("culvert", "", Presence::Gone, true, false),
+        ("culvert", "1-30", Presence::Gone, false, true),
+        ("culvert", "", Presence::Absent, false, false),
+    ] {
+        let case = format!("{ours} with label {label:?}, istiod {istiod:?}");
+        let mut bench = Bench::new(json!({"metadata": {"labels": {"istio.io/rev": label}}}));
+        bench.state.settings.revisions = ours.split(',').map(str::to_owned).collect();
+        bench.state.set_istiod(istiod);
+        bench.look_up(&[]);
+        assert_eq!(bench.round() == ALL, is_managed, "{case}");
+        assert_eq!(bench.state.made.is_empty(), !is_managed, "{case}");
+        assert_eq!(
+            bench.state.unmanaged().len(),
+            usize::from(is_reported),
+            "{case}"
+        );
+    }
+}
+
+#[test]
+fn the_class_is_left_to_a_live_istiod() {
+    let mut state = State::new(settings());
+    assert_eq!(state.due(now(), true).len(), 1);
+    state.set_istiod(Presence::Live(BTreeSet::new()));
+    assert_eq!(state.due(now(), true), []);
+}
+
+#[test]
+fn pods_get_the_pull_settings_and_a_fixed_user_only_where_one_is_set() {
+    let deployment = |change: fn(&mut plan::PodSettings)| {
+        let mut bench = Bench::new(json!({}));
+        change(&mut bench.state.settings.pods);
+        bench.look_up(&[]);
+        bench.round();
+        bench.made(Kind::Deployment)["spec"]["template"]["spec"].take()
+    };
+    let usual = deployment(|_| {});
+    assert_eq!(usual["securityContext"]["runAsUser"], 1337);
+    assert_eq!(
+        usual["containers"][0]["securityContext"]["runAsGroup"],
+        1337
+    );
+    let pod = deployment(|pods| {
+        (pods.user, pods.pull_policy) = (None, Some("Never".to_owned()));
+        pods.pull_secrets = vec!["registry".to_owned()];
+    });
+    assert!(!pod.to_string().contains("1337"), "{pod}");
+    assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
+    assert_eq!(pod["imagePullSecrets"], json!([{"name": "registry"}]));
+    assert_eq!(pod["containers"][0]["imagePullPolicy"], "Never");
+}
+
+#[test]
+fn a_gateway_with_one_ip_address_is_deployed_and_a_load_balancer_gets_the_address() {
+    for (kind, expected) in [
+        ("ClusterIP", Value::Null),
+        ("LoadBalancer", json!("192.0.2.7")),
+    ] {
+        let mut bench = Bench::new(json!({
+            "metadata": {"annotations": {"networking.istio.io/service-type": kind}},
+            "spec": {"addresses": [{"type": "IPAddress", "value": "192.0.2.7"}]},
+        }));
+        bench.look_up(&[]);
+        assert_eq!(bench.round(), ALL);
+        assert_eq!(
+            bench.made(Kind::Service)["spec"]["loadBalancerIP"],
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_gateway_outside_the_discovered_namespaces_gets_nothing() {
+    let mut bench = Bench::new(json!({}));
+    for (selected, expected) in [("other", &ALL[..0]), ("shop", &ALL[..])] {
+        bench.state.discover(|namespace| namespace == selected);
+        bench.look_up(&[]);
+        assert_eq!(bench.round(), expected);
+    }
 }

@@ -18,6 +18,7 @@ fn service(ports: Vec<(u32, Vec<RouteTable>)>) -> Service {
         ports: ports.into_iter().map(port).collect(),
         policies: Vec::new(),
         token_rules: Vec::new(),
+        default_retry: None,
         backends: Vec::new(),
         telemetry: None,
     };
@@ -82,6 +83,7 @@ fn resources_that_say_nothing_certain_are_refused() {
             ports: vec![port],
             policies: Vec::new(),
             token_rules: Vec::new(),
+            default_retry: None,
             backends: Vec::new(),
             telemetry: None,
         };

@@ -5,6 +5,7 @@ use cluster::kinds::virtual_service as vs;
 use proto::waypoint as wire;
 
 use super::super::{Faults, values};
+use crate::facts::Problem;
 
 const DEFAULT_ATTEMPTS: i64 = 2;
 const MAX_ATTEMPTS: u32 = 100;
@@ -42,9 +43,30 @@ pub(super) fn read(
     own: &mut Faults,
     notes: &mut Faults,
 ) -> Option<wire::Retry> {
-    let wanted = wanted?;
-    let at = format!("{at}.retries");
-    own.unknown(&at, &wanted.unknown_fields);
+    wanted.map(|wanted| policy(wanted, &format!("{at}.retries"), own, notes))
+}
+
+/// Reads the mesh's default policy at the field `at`, and adds what is not honoured to `problems`. An invalid one is left out.
+pub(crate) fn default_retry(
+    wanted: &vs::Retries,
+    at: &str,
+    problems: &mut Vec<Problem>,
+) -> Option<wire::Retry> {
+    let (mut invalid, mut notes) = (Faults::default(), Faults::default());
+    let retry = policy(wanted, at, &mut invalid, &mut notes);
+    if wanted.per_try_timeout.is_some() {
+        notes.add(
+            format!("{at}.perTryTimeout"),
+            "has no effect mesh-wide, as in Istio",
+        );
+    }
+    let faults = invalid.0.iter().chain(&notes.0);
+    problems.extend(faults.map(|fault| Problem::new(&fault.field, &fault.words)));
+    invalid.0.is_empty().then_some(retry)
+}
+
+fn policy(wanted: &vs::Retries, at: &str, own: &mut Faults, notes: &mut Faults) -> wire::Retry {
+    own.unknown(at, &wanted.unknown_fields);
     let attempts = wanted.attempts.unwrap_or(DEFAULT_ATTEMPTS).max(0);
     if attempts > MAX_ATTEMPTS.into() {
         let words = format!("{attempts} are as good as unbounded: {MAX_ATTEMPTS} count");
@@ -96,7 +118,7 @@ pub(super) fn read(
         codes.sort_unstable();
         codes.dedup();
     }
-    Some(retry)
+    retry
 }
 
 /// Adds one of Envoy's `retry_on` conditions, or a status code.

@@ -1,0 +1,198 @@
+// SPDX-License-Identifier: Apache-2.0
+
+use clap::Parser as _;
+
+use super::{reader::parse_duration, *};
+use crate::translate::Ranges;
+
+fn read(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, Mistakes> {
+    let arguments =
+        Arguments::try_parse_from(std::iter::once(&"istiod-lite").chain(arguments)).expect("flags");
+    let environment = environment
+        .iter()
+        .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
+        .collect();
+    Config::read(&arguments, &environment)
+}
+
+const LEAST: [(&str, &str); 4] = [
+    ("SOURCE", "dir:/m"),
+    ("STATE_DIR", "/s"),
+    ("JWKS_PATH", "/j"),
+    ("TOKEN_ISSUER", "lab"),
+];
+
+#[test]
+fn what_is_not_given_has_the_documented_default() {
+    let config = read(&[], &LEAST).expect("valid");
+    assert_eq!(config.listen.to_string(), "[::]:15012");
+    assert_eq!(config.mesh.cluster_id, "Kubernetes");
+    assert!(config.admin.ip().is_loopback());
+    assert_eq!(config.monitoring.to_string(), "[::]:15014");
+    assert_eq!(config.revisions, ["default"]);
+    assert_eq!(config.mesh.auto_allocate, Some(Ranges::default()));
+    assert_eq!(config.tokens.audiences, ["istio-ca"]);
+    assert_eq!(
+        config.tokens.node_accounts,
+        ["istio-system/ztunnel".parse().expect("an account")]
+    );
+    let name = ServingName::Dns("istiod.istio-system.svc".into());
+    assert_eq!(config.authority.serving_names, [name]);
+    assert_eq!(config.authority.lifetimes, Lifetimes::default());
+    let lease = config.lease;
+    let timers = [
+        config.authority.root_settle_time,
+        config.poll_interval,
+        lease.duration,
+        lease.renew_deadline,
+        lease.retry_period,
+    ];
+    assert_eq!(timers, [10, 5, 15, 10, 2].map(Duration::from_secs));
+}
+
+#[test]
+fn by_default_a_holder_stops_before_another_may_begin() {
+    let lease = read(&[], &LEAST).expect("valid").lease;
+    // An attempt that hangs, and the pause before the next one, fit in between.
+    assert!(lease.retry_period + lease.request_timeout() < lease.renew_deadline);
+    assert!(lease.renew_deadline + lease.request_timeout() < lease.duration);
+}
+
+#[test]
+fn timers_that_would_break_a_protocol_are_refused() {
+    for (argument, named) in [
+        ("--lease-duration=10s", "--lease-renew-deadline"),
+        ("--lease-retry-period=10s", "--lease-renew-deadline"),
+        ("--lease-duration=0s", "--lease-duration"),
+        ("--poll-interval=21s", "--poll-interval"),
+    ] {
+        let mistakes = read(&[argument], &LEAST).expect_err(argument).0;
+        assert!(
+            matches!(&mistakes[..], [one] if one.starts_with(named)),
+            "{argument}: {mistakes:?}"
+        );
+    }
+}
+
+#[test]
+fn a_flag_wins_over_its_variable() {
+    let config = read(&["--source", "dir:/other", "--trust-domain", "td"], &LEAST).expect("valid");
+    assert_eq!(config.source, SourceConfig::Directory("/other".into()));
+    assert_eq!(config.mesh.trust_domain.as_str(), "td");
+}
+
+#[test]
+fn without_a_directory_the_cluster_is_followed() {
+    let source = |arguments: &[&str]| {
+        let least = LEAST.map(|(name, value)| (name, if name == "SOURCE" { "" } else { value }));
+        read(arguments, &least).expect("valid").source
+    };
+    assert_eq!(source(&[]), SourceConfig::Kubernetes(None));
+    let file = SourceConfig::Kubernetes(Some("/k".into()));
+    assert_eq!(source(&["--source=kubernetes", "--kubeconfig=/k"]), file);
+}
+
+#[test]
+fn the_api_server_reviews_tokens_unless_keys_are_named() {
+    let authority = |arguments: &[&str]| {
+        let config = read(arguments, &[("STATE_DIR", "/s")]).expect("valid");
+        config.tokens.authority
+    };
+    assert_eq!(authority(&[]), TokenAuthority::Server);
+    let keys = TokenAuthority::Keys {
+        jwks: "/j".into(),
+        issuer: "i".into(),
+    };
+    assert_eq!(authority(&["--jwks=/j", "--issuer=i"]), keys);
+    assert!(read(&["--jwks=/j"], &[("STATE_DIR", "/s")]).is_err());
+}
+
+#[test]
+fn all_mistakes_are_reported_at_once() {
+    let mistakes = read(
+        &[
+            "--source",
+            "/m",
+            "--listen",
+            "nowhere",
+            "--trust-domain",
+            "UPPER",
+            "--auto-allocate",
+            "perhaps",
+            "--auto-allocate-v4",
+            "2001:2::/48",
+        ],
+        &[
+            ("CA_TRUSTED_NODE_ACCOUNTS", "ztunnel"),
+            ("LOG_FORMAT", "xml"),
+            ("MAX_WORKLOAD_CERT_TTL", "9"),
+        ],
+    )
+    .expect_err("invalid")
+    .0;
+    let expected = [
+        "--source",
+        "--listen",
+        "--trust-domain",
+        "--auto-allocate ",
+        "--auto-allocate-v4",
+        "--state",
+        "--jwks",
+        "--issuer",
+        "--node-accounts",
+        "--max-cert-ttl",
+        "LOG_FORMAT",
+    ];
+    for field in expected {
+        assert!(
+            mistakes.iter().any(|mistake| mistake.starts_with(field)),
+            "{field}: {mistakes:#?}"
+        );
+    }
+}
+
+#[test]
+fn durations_are_read_as_go_writes_them() {
+    assert_eq!(parse_duration("1h30m"), Some(Duration::from_secs(5400)));
+    assert_eq!(parse_duration("500ms"), Some(Duration::from_millis(500)));
+    for bad in ["h", "9", "1d", "1h ", "-1h"] {
+        assert_eq!(parse_duration(bad), None, "{bad:?}");
+    }
+}
+
+#[test]
+fn a_revision_adds_its_own_serving_name_and_node_account() {
+    let config = read(&["--revision=culvert,default"], &LEAST).expect("valid");
+    let names = ["istiod-culvert.istio-system.svc", "istiod.istio-system.svc"];
+    assert_eq!(
+        config.authority.serving_names,
+        names.map(|name| ServingName::Dns(name.into()))
+    );
+    let accounts = ["istio-system/ztunnel-culvert", "istio-system/ztunnel"];
+    assert_eq!(
+        config.tokens.node_accounts,
+        accounts.map(|one| one.parse().expect("an account"))
+    );
+    assert_eq!(
+        config.installation.mesh_config_maps(),
+        ["istio-culvert", "istio"]
+    );
+}
+
+#[test]
+fn waypoint_pods_follow_the_platform_and_the_pull_settings() {
+    assert_eq!(
+        read(&["--platform=gke"], &LEAST)
+            .expect("valid")
+            .waypoint_pods
+            .user,
+        Some(1337)
+    );
+    let given = ["--platform=openshift", "--waypoint-image-pull-secrets=a, b"];
+    let pods = read(&given, &LEAST).expect("valid").waypoint_pods;
+    assert_eq!(
+        (pods.user, pods.pull_secrets.join("+")),
+        (None, "a+b".to_owned())
+    );
+    assert!(read(&["--waypoint-image-pull-policy=always"], &LEAST).is_err());
+}

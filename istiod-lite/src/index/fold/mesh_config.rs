@@ -1,0 +1,125 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The mesh configuration into the facts: which ConfigMap counts, what depends on it, and what of it is not in force.
+
+use cluster::{Kind, ObjectKey};
+
+use super::{Index, Subject};
+use crate::{
+    facts::{
+        NamespacedName, Problem,
+        mesh_config::{MeshConfig, field},
+    },
+    translate::mesh_defaults::MeshDefaults,
+};
+
+impl Index {
+    pub(super) fn is_mesh_config(&self, name: &NamespacedName) -> bool {
+        let installation = &self.startup.installation;
+        *name.namespace == *installation.namespace
+            && installation
+                .mesh_config_maps()
+                .iter()
+                .any(|own| **own == *name.name)
+    }
+
+    /// Takes in one of the ConfigMaps that may hold the configuration, or its deletion.
+    pub(super) fn fold_mesh_config(&mut self, name: &str, config: Option<MeshConfig>) {
+        match config {
+            Some(config) => self.mesh_configs.insert(name.to_owned(), config),
+            None => self.mesh_configs.remove(name),
+        };
+        let installation = self.startup.installation.clone();
+        let key =
+            |name: &str| ObjectKey::namespaced(Kind::ConfigMap, &*installation.namespace, name);
+        let names = installation.mesh_config_maps();
+        for name in &names {
+            self.conflicts.remove(&key(name));
+        }
+        let first = names
+            .iter()
+            .find_map(|name| self.mesh_configs.get_key_value(name));
+        let (object, config) = first.map_or_else(
+            || (key(name), MeshConfig::default()),
+            |(name, config)| (key(name), config.clone()),
+        );
+        let mut problems = config.settings.problems.clone();
+        problems.extend(self.not_in_force(&config));
+        let defaults = MeshDefaults::new(&config.settings, &mut problems);
+        self.set_mesh_config(config, defaults);
+        if let Some(telemetry) = &self.world.mesh_defaults.telemetry {
+            problems.extend(telemetry.unserved(|name| self.sink(name)));
+        }
+        if !problems.is_empty() {
+            self.conflicts.insert(object, problems);
+        }
+    }
+
+    /// The keys that need a restart or a flag.
+    fn not_in_force(&self, config: &MeshConfig) -> Vec<Problem> {
+        let (now, at_start) = (&config.settings, &self.startup.config.settings);
+        let mut problems = Vec::new();
+        let mut report = |key: &str, reason: &str| problems.push(Problem::new(field(key), reason));
+        let domain = &self.mesh.trust_domain;
+        if (now.trust_domain.is_some() || at_start.trust_domain.is_some())
+            && now.trust_domain.clone().unwrap_or_default() != *domain
+        {
+            let reason = format!(
+                "{domain} is in force: this key is read at start, and TRUST_DOMAIN overrides it"
+            );
+            report("trustDomain", &reason);
+        }
+        let root = &self.mesh.root_namespace;
+        if now
+            .root_namespace
+            .as_ref()
+            .unwrap_or(&self.startup.installation.namespace)
+            != root
+        {
+            report(
+                "rootNamespace",
+                &format!("{root} is in force: this key is read at start"),
+            );
+        }
+        if self.discovery.is_none() && !config.discovery_selectors.is_empty() {
+            report(
+                "discoverySelectors",
+                "was not set at start: all namespaces are read until the next restart",
+            );
+        }
+        if !self.startup.multi_root && !now.extra_roots.is_empty() {
+            report(
+                "caCertificates",
+                "has no effect unless ISTIO_MULTIROOT_MESH is true, as in Istio",
+            );
+        }
+        problems
+    }
+
+    fn set_mesh_config(&mut self, config: MeshConfig, defaults: MeshDefaults) {
+        if self.world.mesh_config == config {
+            return;
+        }
+        if self.world.mesh_config.providers != config.providers {
+            let targeted = self.world.policies_by_target.values().flatten().cloned();
+            self.dirty.extend(targeted.map(Subject::Policy));
+        }
+        let tells = self.world.mesh_config.providers != config.providers;
+        let defaults_changed = self.world.mesh_defaults != defaults;
+        self.world.mesh_defaults = defaults;
+        self.world.mesh_config = config;
+        if tells {
+            self.mark_telemetry();
+        }
+        if defaults_changed {
+            self.mark_told();
+        }
+        let gateways = self.world.gateways_by_class.values().flatten().cloned();
+        self.dirty.extend(gateways.map(Subject::Waypoint));
+        let with_entries = self.world.namespaces.iter();
+        let with_entries = with_entries.filter(|(_, here)| !here.entries.is_empty());
+        let names: Vec<_> = with_entries.map(|(name, _)| name.clone()).collect();
+        for name in names {
+            self.mark_entries_of(&name);
+        }
+    }
+}

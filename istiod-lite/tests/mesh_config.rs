@@ -1,0 +1,392 @@
+// SPDX-License-Identifier: Apache-2.0
+//! MeshConfig: each key is honoured or reported.
+
+use std::collections::BTreeMap;
+
+use cluster::{Directory, Event, Kind, ObjectKey};
+use istiod_lite::{
+    catalogue::ResourceType,
+    config::SourceConfig,
+    index::{Index, Startup},
+    installation::Installation,
+    source::Cluster,
+    translate::Mesh,
+};
+use prost::Message as _;
+use proto::waypoint::{self as wire, access_log::Format};
+use serde_json::json;
+
+/// A waypoint with three services: `web` has a route, `db` outlier detection, `near` that and a traffic distribution.
+const SHOP: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: waypoint, namespace: shop}
+spec: {gatewayClassName: istio-waypoint, listeners: [{name: mesh, port: 15008, protocol: HBONE}]}
+status: {addresses: [{type: IPAddress, value: 10.96.0.1}]}
+---
+apiVersion: v1
+kind: Namespace
+metadata: {name: shop, labels: {istio.io/use-waypoint: waypoint, mesh: a}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web, namespace: shop}
+spec: {clusterIP: 10.96.0.2, ports: [{name: http, port: 80}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: db, namespace: shop}
+spec: {clusterIP: 10.96.0.3, ports: [{name: http, port: 80}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: near, namespace: shop}
+spec: {clusterIP: 10.96.0.4, trafficDistribution: PreferClose, ports: [{name: http, port: 80}]}
+---
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: db, namespace: shop}
+spec: {host: db, trafficPolicy: {outlierDetection: {consecutive5xxErrors: 3}}}
+---
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: near, namespace: shop}
+spec: {host: near, trafficPolicy: {outlierDetection: {consecutive5xxErrors: 3}}}
+---
+apiVersion: networking.istio.io/v1
+kind: VirtualService
+metadata: {name: web, namespace: shop}
+spec:
+  hosts: [web]
+  http:
+  - {match: [{uri: {prefix: /own}}], retries: {attempts: 1}, route: [{destination: {host: web}}]}
+  - route: [{destination: {host: web}}]
+";
+
+fn config_map(name: &str, mesh: &str) -> String {
+    let metadata = json!({"name": name, "namespace": "istio-system"});
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"mesh": mesh}})
+        .to_string()
+}
+
+fn folder(manifests: &[&str]) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().expect("a folder");
+    for (position, text) in manifests.iter().enumerate() {
+        std::fs::write(folder.path().join(format!("{position}.yaml")), text).expect("written");
+    }
+    folder
+}
+
+/// The index of revision `culvert`, and the resources that it has published.
+struct Plane {
+    index: Index,
+    resources: BTreeMap<(ResourceType, String), bytes::Bytes>,
+}
+
+impl Plane {
+    async fn start(manifests: &[&str]) -> Self {
+        let (manifests_folder, state) = (folder(manifests), folder(&[]));
+        let installation = Installation::new("istio-system".into(), &["culvert".into()]);
+        let source = SourceConfig::Directory(manifests_folder.path().into());
+        let cluster = Cluster::open(&source).await.expect("opened");
+        let config = cluster
+            .mesh_config(&installation, state.path())
+            .await
+            .expect("read");
+        let index = Index::new(Mesh {
+            cluster_id: "Kubernetes".into(),
+            cluster_domain: "corp.internal".into(),
+            trust_domain: Default::default(),
+            root_namespace: "istio-system".into(),
+            auto_allocate: None,
+            dry_run_at_ztunnels: true,
+        });
+        let mut plane = Self {
+            index: index.started_with(Startup {
+                installation,
+                config,
+                multi_root: false,
+            }),
+            resources: BTreeMap::new(),
+        };
+        plane.apply(manifests).await;
+        plane
+    }
+
+    async fn apply(&mut self, manifests: &[&str]) {
+        let folder = folder(manifests);
+        let batch = Directory::open(folder.path()).expect("opened").next().await;
+        self.publish(batch.events);
+    }
+
+    async fn configure(&mut self, mesh: &str) {
+        self.apply(&[&config_map("istio", mesh)]).await;
+    }
+
+    fn publish(&mut self, events: impl IntoIterator<Item = Event>) {
+        for change in self.index.apply(events).resources {
+            let key = (change.place.of, change.place.name.to_string());
+            match change.body {
+                Some(body) => self.resources.insert(key, body),
+                None => self.resources.remove(&key),
+            };
+        }
+    }
+
+    fn service(&self, name: &str) -> Option<wire::Service> {
+        let name = format!("shop/{name}.shop.svc.corp.internal");
+        let body = self.resources.get(&(ResourceType::WaypointService, name))?;
+        Some(wire::Service::decode(&**body).expect("a service"))
+    }
+
+    /// The keys of MeshConfig that are reported.
+    fn reported(&self) -> Vec<&str> {
+        let fields = self.index.problems().map(|(_, problem)| &problem.field);
+        fields
+            .map(|field| field.trim_start_matches("data.mesh."))
+            .collect()
+    }
+}
+
+#[tokio::test]
+async fn what_the_ambient_chart_writes_is_not_reported_and_every_other_key_is() {
+    let chart = "
+trustDomain: cluster.local
+rootNamespace: istio-system
+enablePrometheusMerge: true
+defaultProviders: {metrics: [prometheus]}
+defaultConfig:
+  discoveryAddress: istiod.istio-system.svc:15012
+  image: {imageType: distroless}
+  proxyMetadata: {ISTIO_META_ENABLE_HBONE: 'true'}
+serviceScopeConfigs:
+- {scope: GLOBAL, servicesSelector: {matchExpressions: [{key: istio.io/global, operator: In, values: ['true']}]}}
+";
+    let mut plane = Plane::start(&[&config_map("istio", chart)]).await;
+    assert_eq!(plane.reported(), [""; 0]);
+    for (mesh, key) in [
+        (
+            "outboundTrafficPolicy: {mode: REGISTRY_ONLY}",
+            "outboundTrafficPolicy",
+        ),
+        ("trustDomian: x", "trustDomian"),
+        (
+            "defaultConfig: {concurrency: 2}",
+            "defaultConfig.concurrency",
+        ),
+        (
+            "defaultConfig: {gatewayTopology: {proxyProtocol: {a: 1}}}",
+            "defaultConfig.gatewayTopology.proxyProtocol",
+        ),
+        ("accessLogFile: /var/log/envoy", "accessLogFile"),
+        ("accessLogEncoding: XML", "accessLogEncoding"),
+        (
+            "{accessLogEncoding: JSON, accessLogFormat: plain}",
+            "accessLogFormat",
+        ),
+        (
+            "defaultProviders: {tracing: [missing]}",
+            "defaultProviders.tracing",
+        ),
+        (
+            "defaultHttpRetryPolicy: {backoff: soon}",
+            "defaultHttpRetryPolicy.backoff",
+        ),
+        (
+            "localityLbSetting: {failover: [{from: a, to: a}]}",
+            "localityLbSetting.failover[0]",
+        ),
+        (
+            "caCertificates: [{spiffeBundleUrl: 'https://bundle.example'}]",
+            "caCertificates[0]",
+        ),
+        ("caCertificates: [{pem: nonsense}]", "caCertificates[0]"),
+        ("trustDomain: corp.example", "trustDomain"),
+        ("rootNamespace: istio-config", "rootNamespace"),
+        (
+            "discoverySelectors: [{matchLabels: {mesh: a}}]",
+            "discoverySelectors",
+        ),
+    ] {
+        plane.configure(mesh).await;
+        assert_eq!(plane.reported(), [key], "{mesh}");
+    }
+}
+
+#[tokio::test]
+async fn the_revisions_config_map_counts_while_it_exists() {
+    let maps = [
+        config_map("istio", "shared: 1"),
+        config_map("istio-culvert", "own: 1"),
+    ];
+    let mut plane = Plane::start(&[&maps[0], &maps[1]]).await;
+    assert_eq!(plane.reported(), ["own"]);
+    let own = ObjectKey::namespaced(Kind::ConfigMap, "istio-system", "istio-culvert");
+    plane.publish([Event::Deleted(own)]);
+    assert_eq!(plane.reported(), ["shared"]);
+}
+
+#[tokio::test]
+async fn policies_of_the_configured_root_namespace_are_mesh_wide() {
+    let policy = |namespace| {
+        format!(
+            "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {{name: p, namespace: {namespace}}}\nspec: {{}}"
+        )
+    };
+    let mesh = "{rootNamespace: istio-config, discoverySelectors: [{matchLabels: {mesh: a}}]}";
+    let plane = Plane::start(&[
+        &config_map("istio", mesh),
+        &policy("istio-config"),
+        &policy("istio-system"),
+    ])
+    .await;
+    let scope = |name: &str| {
+        let body = &plane.resources[&(ResourceType::Authorization, name.to_owned())];
+        proto::security::Authorization::decode(&**body)
+            .expect("a policy")
+            .scope()
+    };
+    assert_eq!(scope("istio-config/p"), proto::security::Scope::Global);
+    assert_eq!(scope("istio-system/p"), proto::security::Scope::Namespace);
+    assert_eq!(plane.reported(), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_namespace_enters_and_leaves_the_mesh_with_its_labels_and_with_the_selectors() {
+    let selecting = |mesh| format!("discoverySelectors: [{{matchLabels: {{mesh: {mesh}}}}}]");
+    let all = Plane::start(&[SHOP]).await.resources;
+    assert!(!all.is_empty());
+    let mut plane = Plane::start(&[SHOP, &config_map("istio", &selecting("b"))]).await;
+    assert!(plane.resources.is_empty() && !plane.index.discovers("shop"));
+    plane.configure(&selecting("a")).await;
+    assert_eq!(plane.resources, all);
+    plane
+        .configure("discoverySelectors: [{matchExpressions: [{key: mesh, operator: Is}]}]")
+        .await;
+    assert_eq!(
+        (&plane.resources, plane.reported()),
+        (&all, vec!["discoverySelectors"])
+    );
+    plane
+        .apply(&["apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}"])
+        .await;
+    assert!(plane.resources.is_empty());
+    plane.publish([Event::Deleted(ObjectKey::namespaced(
+        Kind::Service,
+        "shop",
+        "db",
+    ))]);
+    plane
+        .apply(&[SHOP.split("---").nth(1).expect("the namespace")])
+        .await;
+    assert!(plane.service("web").is_some() && plane.service("db").is_none());
+}
+
+#[tokio::test]
+async fn the_default_retry_policy_applies_where_a_rule_has_none() {
+    let mut plane = Plane::start(&[SHOP]).await;
+    let attempts = |plane: &Plane| {
+        let service = plane.service("web").expect("served");
+        let rules = service.ports[0].tables[0].http[0].rules.iter();
+        let retries = rules
+            .map(|rule| &rule.retry)
+            .chain([&service.default_retry]);
+        retries
+            .map(|retry| Some(retry.as_ref()?.attempts))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(attempts(&plane), [Some(1), None, None]);
+    plane
+        .configure("defaultHttpRetryPolicy: {attempts: 0}")
+        .await;
+    assert_eq!(attempts(&plane), [Some(1), Some(0), Some(0)]);
+}
+
+#[tokio::test]
+async fn mesh_failover_needs_outlier_detection_and_yields_to_a_traffic_distribution() {
+    let mut plane = Plane::start(&[SHOP]).await;
+    for (setting, expected) in [
+        ("{failover: [{from: east, to: west}]}", [false, true, false]),
+        (
+            "{distribute: [{from: east/*, to: {west/*: 100}}]}",
+            [true, true, false],
+        ),
+        ("{enabled: false}", [false; 3]),
+    ] {
+        plane
+            .configure(&format!("localityLbSetting: {setting}"))
+            .await;
+        let locality = |name| {
+            plane
+                .service(name)
+                .expect("served")
+                .ports
+                .remove(0)
+                .traffic_policy?
+                .load_balancer?
+                .locality
+        };
+        assert_eq!(
+            ["web", "db", "near"].map(|name| locality(name).is_some()),
+            expected,
+            "{setting}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn access_log_settings_and_default_providers_reach_waypoints_below_any_telemetry() {
+    let mut plane = Plane::start(&[SHOP]).await;
+    let telemetry = |plane: &Plane| {
+        plane
+            .service("web")
+            .expect("served")
+            .telemetry
+            .expect("set")
+    };
+    let logs = |plane: &Plane| telemetry(plane).access_logs.expect("set").each;
+    plane
+        .configure("{accessLogFile: /dev/stdout, accessLogFormat: \"%DURATION%\\n\"}")
+        .await;
+    assert_eq!(
+        logs(&plane)[0].format,
+        Some(Format::Text("%DURATION%".into()))
+    );
+    plane
+        .configure("{accessLogFile: /dev/stdout, accessLogEncoding: JSON}")
+        .await;
+    assert!(
+        matches!(&logs(&plane)[0].format, Some(Format::Json(json)) if json.fields["method"] == "%REQ(:METHOD)%")
+    );
+    let providers = "
+defaultProviders: {tracing: [otel], accessLogging: [otel]}
+extensionProviders: [{name: otel, opentelemetry: {service: otel.example, port: 4317}}]";
+    plane.configure(providers).await;
+    let collector = telemetry(&plane).tracing.expect("set").collector;
+    assert_eq!(collector.as_ref().map(|to| to.port), Some(4317));
+    assert_eq!(logs(&plane)[0].collector, collector);
+    let off = "
+apiVersion: telemetry.istio.io/v1
+kind: Telemetry
+metadata: {name: quiet, namespace: shop}
+spec: {accessLogging: [{disabled: true}]}";
+    plane.apply(&[off]).await;
+    assert_eq!(logs(&plane), []);
+}
+
+#[tokio::test]
+async fn an_empty_waypoint_label_overrides_the_namespaces_waypoint() {
+    let mut plane = Plane::start(&[SHOP]).await;
+    assert!(plane.service("db").is_some());
+    let service = "
+apiVersion: v1
+kind: Service
+metadata: {name: db, namespace: shop, labels: {istio.io/use-waypoint: ''}}
+spec: {clusterIP: 10.96.0.3, ports: [{name: http, port: 80}]}";
+    plane.apply(&[service]).await;
+    assert!(plane.service("db").is_none());
+    let conditions = plane
+        .index
+        .conditions(&ObjectKey::namespaced(Kind::Service, "shop", "db"));
+    assert_eq!(conditions[0].reason, "WaypointIsNotReady");
+}
