@@ -147,9 +147,10 @@ rules:
   resources: [leases]
   resourceNames: [istiod-lite-leader]
   verbs: [get, patch]
+# `list` shows whether an istiod of Istio is running.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
-  verbs: [create]
+  verbs: [create, list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -169,6 +170,7 @@ metadata:
   labels: {app: istiod, istio: pilot}
 spec:
   selector: {app: istiod}
+  ipFamilyPolicy: PreferDualStack
   ports:
   # xDS and certificates, over TLS. There is no plaintext port, and no webhook that needs one.
   - {name: https-dns, port: 15012, targetPort: grpc, appProtocol: tls}
@@ -255,10 +257,8 @@ spec:
         args:
         - --source=kubernetes
         - --state=/var/lib/istiod-lite
-        - --listen=0.0.0.0:15012
         # Debug pages tell who is where: for those who may enter the pod, as by `kubectl port-forward`.
         - --admin=127.0.0.1:8080
-        - --monitoring=0.0.0.0:15014
         env:
         # What this replica is called in the Lease.
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

@@ -185,7 +185,7 @@ spec:
         - --cni-bin-dir=/host/opt/cni/bin
         # For the kubelet alone.
         - --health=127.0.0.1:8000
-        - --monitoring=0.0.0.0:15014
+        - --monitoring=[::]:15014
         env:
         - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}

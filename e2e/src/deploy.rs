@@ -23,6 +23,7 @@ const FILES: &[(&str, &str)] = embedded![
     "istiod-lite.yaml",
     "kustomization.yaml",
     "namespace.yaml",
+    "quota.yaml",
     "redirect.yaml",
     "ztunnel.yaml",
 ];

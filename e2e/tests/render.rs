@@ -133,6 +133,7 @@ fn check(values: &[&str], expected: &[(&str, Value)]) -> Result<()> {
     Ok(())
 }
 
+const ISTIOD_POD: &str = "Deployment istio-system/istiod /spec/template/spec";
 const ISTIOD: &str = "Deployment istio-system/istiod /spec/template/spec/containers/discovery";
 const AGENT: &str = "DaemonSet istio-system/istio-cni-node /spec/template/spec";
 const AGENT_CONTAINER: &str =
@@ -175,7 +176,7 @@ fn every_value_changes_what_it_names_and_nothing_else() -> Result<()> {
         &["istiod.replicas=3"],
         &[("Deployment istio-system/istiod /spec/replicas", json!(3))],
     )?;
-    let argument = format!("{ISTIOD}/args/5");
+    let argument = format!("{ISTIOD}/args/3");
     check(
         &["revision=next\\,canary"],
         &[(&argument, json!("--revision=next,canary"))],
@@ -230,6 +231,268 @@ fn every_value_changes_what_it_names_and_nothing_else() -> Result<()> {
 }
 
 #[test]
+fn a_platform_sets_the_node_folders_unless_they_are_given() -> Result<()> {
+    let [net, bin, netns] = ["cni-net", "cni-bin", "netns"]
+        .map(|volume| format!("{AGENT}/volumes/{volume}/hostPath/path"));
+    let k3s = json!("/var/lib/rancher/k3s/agent/etc/cni/net.d");
+    check(&["platform=eks"], &[])?;
+    check(&["platform=aks"], &[])?;
+    check(&["platform=gke"], &[(&bin, json!("/home/kubernetes/bin"))])?;
+    check(
+        &["global.platform=k3d"],
+        &[(&net, k3s.clone()), (&bin, json!("/bin"))],
+    )?;
+    check(
+        &["platform=k3s"],
+        &[
+            (&net, k3s.clone()),
+            (&bin, json!("/var/lib/rancher/k3s/data/cni")),
+        ],
+    )?;
+    check(
+        &["platform=k3s", "cni.binDir=/own"],
+        &[(&net, k3s), (&bin, json!("/own"))],
+    )?;
+    check(
+        &["platform=microk8s"],
+        &[
+            (&net, json!("/var/snap/microk8s/current/args/cni-network")),
+            (&bin, json!("/var/snap/microk8s/current/opt/cni/bin")),
+        ],
+    )?;
+    let mount = format!("{AGENT_CONTAINER}/volumeMounts/netns/mountPath");
+    check(
+        &["platform=minikube"],
+        &[
+            (&netns, json!("/var/run/docker/netns")),
+            (&mount, json!("/host/var/run/docker/netns")),
+        ],
+    )?;
+
+    let changed = changes(&helm(&[])?, &helm(&["platform=openshift"])?);
+    assert_eq!(changed[&net], "/etc/cni/multus/net.d");
+    for container in [AGENT_CONTAINER, PROXY] {
+        assert_eq!(
+            changed[&format!("{container}/securityContext/seLinuxOptions")],
+            json!({"type": "spc_t"})
+        );
+    }
+    assert_eq!(
+        changed[&format!("{ISTIOD_POD}/securityContext/runAsUser")],
+        Value::Null
+    );
+    assert_eq!(
+        changed[&format!("{ISTIOD}/env/PLATFORM")]["value"],
+        "openshift"
+    );
+    assert_eq!(
+        changed["Role istio-system/culvert-privileged "]["rules"][0]["verbs"],
+        json!(["use"])
+    );
+    Ok(())
+}
+
+#[test]
+fn placement_limits_and_pull_settings_reach_the_pods() -> Result<()> {
+    for (name, pod, container) in [
+        ("istiod", ISTIOD_POD, ISTIOD),
+        ("cni", AGENT, AGENT_CONTAINER),
+        ("ztunnel", ZTUNNEL, PROXY),
+    ] {
+        check(
+            &[&format!(
+                "{name}.nodeSelector.pool=a,{name}.limits.memory=1Gi"
+            )],
+            &[
+                (&format!("{pod}/nodeSelector/pool"), json!("a")),
+                (
+                    &format!("{container}/resources/limits"),
+                    json!({"memory": "1Gi"}),
+                ),
+            ],
+        )?;
+        let objects = helm(&[&format!("{name}.tolerations[0].key=own")])?;
+        let (object, pointer) = pod.rsplit_once(' ').context("no pointer")?;
+        let tolerations = objects[object].pointer(&format!("{pointer}/tolerations"));
+        assert_eq!(tolerations, Some(&json!([{"key": "own"}])), "{name}");
+    }
+    let variable = |container, name, value| {
+        (
+            format!("{container}/env/{name}"),
+            json!({"name": name, "value": value}),
+        )
+    };
+    let mut expected = vec![
+        variable(ISTIOD, "WAYPOINT_IMAGE_PULL_SECRETS", "one"),
+        variable(ISTIOD, "WAYPOINT_IMAGE_PULL_POLICY", "Always"),
+        variable(ISTIOD, "CLUSTER_DOMAIN", "corp.example"),
+        variable(PROXY, "CLUSTER_DOMAIN", "corp.example"),
+    ];
+    expected.extend(
+        [ISTIOD_POD, AGENT, ZTUNNEL]
+            .map(|pod| (format!("{pod}/imagePullSecrets"), json!([{"name": "one"}]))),
+    );
+    expected.extend(
+        [ISTIOD, AGENT_CONTAINER, PROXY]
+            .map(|at| (format!("{at}/imagePullPolicy"), json!("Always"))),
+    );
+    let expected: Vec<_> = expected
+        .iter()
+        .map(|(at, to)| (at.as_str(), to.clone()))
+        .collect();
+    check(
+        &["image.pullSecrets[0]=one,image.pullPolicy=Always,clusterDomain=corp.example"],
+        &expected,
+    )?;
+    check(
+        &[
+            "global.imagePullSecrets[0]=one,global.imagePullPolicy=Always,global.proxy.clusterDomain=corp.example",
+        ],
+        &expected,
+    )
+}
+
+#[test]
+fn the_agent_can_use_other_ports_or_leave_the_nodes_network() -> Result<()> {
+    let objects = helm(&["cni.hostNetwork=false,cni.healthPort=18000,cni.metricsPort=18001"])?;
+    let pod = &objects["DaemonSet istio-system/istio-cni-node"]["spec"]["template"];
+    assert_eq!(pod["spec"]["hostNetwork"], false);
+    let text = pod.to_string();
+    for gone in [":8000", "15014", "127.0.0.1"] {
+        ensure!(!text.contains(gone), "{gone}: {text}");
+    }
+    for flag in [
+        "--health=[::]:18000",
+        "--monitoring=[::]:18001",
+        "--host-netns=/host/proc/1/ns/net",
+    ] {
+        ensure!(text.contains(flag), "{flag}: {text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_global_value_that_has_no_effect_gets_a_warning() -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let values = "--set=global.hub=r.example,global.proxy.image=envoy,global.proxy.clusterDomain=a,global.platform=gkr,\
+                  global.istioNamespace=istio-system,global.multiCluster.clusterName=east";
+    let text = Helm.run(
+        home.path(),
+        &[
+            "template",
+            "culvert",
+            CHART,
+            "--namespace=istio-system",
+            values,
+        ],
+    )?;
+    let warnings = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("# WARNING: ")?.split(' ').next());
+    assert_eq!(
+        warnings.collect::<Vec<_>>(),
+        ["global.hub", "global.platform", "global.proxy.image"]
+    );
+    ensure!(text.contains("--cluster-id=east"));
+    Ok(())
+}
+
+#[test]
+fn kustomize_and_helm_make_the_same_side_by_side_install() -> Result<()> {
+    let all_nodes = Path::new(DEPLOY).join("side-by-side-all-nodes");
+    if std::env::vars().any(|(name, _)| name == "BLESS") {
+        let mut arguments = vec![
+            "template",
+            "culvert",
+            CHART,
+            "--namespace=istio-system",
+            "--set=revision=culvert,allNodes=true",
+        ];
+        arguments.extend([
+            "-stemplates/istiod-lite.yaml",
+            "-stemplates/redirect.yaml",
+            "-stemplates/ztunnel.yaml",
+        ]);
+        let text = Helm.run(tempfile::tempdir()?.path(), &arguments)?;
+        let lines = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'));
+        let header = "# SPDX-License-Identifier: Apache-2.0\n\
+                      # Made of deploy/chart: `BLESS=1 cargo test -p e2e --test render` writes this file.\n";
+        std::fs::write(
+            all_nodes.join("renamed.yaml"),
+            format!("{header}{}\n", lines.collect::<Vec<_>>().join("\n")),
+        )?;
+    }
+    for (folder, values) in [
+        (all_nodes, "revision=culvert,allNodes=true"),
+        (Path::new(DEPLOY).join("side-by-side"), "revision=culvert"),
+    ] {
+        let changed = changes(&helm(&[values])?, &kustomized(&folder)?);
+        assert_eq!(
+            changed,
+            BTreeMap::new(),
+            "BLESS=1 cargo test -p e2e --test render"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_side_by_side_install_shares_no_name_and_no_pod_with_istio() -> Result<()> {
+    // The plain install has Istio's names and pod labels.
+    let plain = helm(&[])?;
+    let beside = helm(&["revision=culvert", "meshConfig.trustDomain=a"])?;
+    for name in beside.keys() {
+        let own = name.ends_with("-culvert")
+            || name.contains("/culvert-")
+            || name.starts_with("ResourceQuota ");
+        ensure!(own, "{name}");
+    }
+    let pods =
+        |objects: &Objects| -> Vec<Value> { objects.values().filter_map(deploy::pod_of).collect() };
+    let selects = |selector: &Value, pod: &Value| {
+        let mut labels = selector.as_object().into_iter().flatten();
+        labels.all(|(key, value)| pod["metadata"]["labels"][key] == *value)
+    };
+    let mut selectors = 0;
+    for (name, object) in &beside {
+        let pointers = [
+            "/spec/selector/matchLabels",
+            "/spec/podSelector/matchLabels",
+            "/spec/selector",
+        ];
+        let Some(selector) = pointers.iter().find_map(|pointer| object.pointer(pointer)) else {
+            continue;
+        };
+        selectors += 1;
+        let count = |objects| {
+            pods(objects)
+                .iter()
+                .filter(|pod| selects(selector, pod))
+                .count()
+        };
+        assert_eq!((count(&beside), count(&plain)), (1, 0), "{name}");
+    }
+    assert_eq!(selectors, 6);
+    for istios in [
+        json!({"istio": "pilot"}),
+        json!({"app": "ztunnel"}),
+        json!({"k8s-app": "istio-cni-node"}),
+    ] {
+        ensure!(
+            !pods(&beside).iter().any(|pod| selects(&istios, pod)),
+            "{istios}"
+        );
+    }
+    // As released, before this revision meant other names.
+    check(
+        &["revision=culvert", "sideBySide=false"],
+        &[(&format!("{ISTIOD}/args/3"), json!("--revision=culvert"))],
+    )
+}
+
+#[test]
 fn definitions_may_be_left_out_and_mesh_settings_put_in() -> Result<()> {
     let (all, without) = (helm(&[])?, helm(&["crds=false"])?);
     let is_definition = |name: &&String| name.starts_with("CustomResourceDefinition ");
@@ -277,6 +540,11 @@ fn what_cannot_be_meant_is_refused_with_the_value_that_says_it() -> Result<()> {
             "/ztunnel/gracePeriodSeconds",
         ),
         ("crds=no way", "/crds"),
+        ("platform=gkr", "/platform"),
+        ("sideBySide=maybe", "/sideBySide"),
+        ("image.pullPolicy=always", "/image/pullPolicy"),
+        ("cni.tolerations[0].keys=a", "keys"),
+        ("seLinuxOptions.kind=spc_t", "kind"),
     ] {
         let refused = helm(&[value]).err().context(value)?.to_string();
         ensure!(refused.contains(named), "{value}: {refused}");

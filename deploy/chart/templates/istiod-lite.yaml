@@ -1,10 +1,13 @@
+{{- $settings := include "culvert.settings" . | fromJson }}
+{{- $suffix := $settings.suffix }}
+{{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
 # Made of deploy/base/istiod-lite.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The control plane. Its names are Istio's, since proxies, tools and dashboards look for them.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: istiod
+  name: istiod{{ $suffix }}
   namespace: istio-system
   labels: {app: istiod}
 ---
@@ -12,7 +15,7 @@ metadata:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: istiod-clusterrole-istio-system
+  name: istiod-clusterrole-istio-system{{ $suffix }}
   labels: {app: istiod}
 rules:
 # What the mesh consists of: listed once, then watched.
@@ -111,16 +114,16 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: istiod-clusterrole-istio-system
+  name: istiod-clusterrole-istio-system{{ $suffix }}
   labels: {app: istiod}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: istiod-clusterrole-istio-system}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: istiod-clusterrole-istio-system{{ $suffix }}}
 subjects:
-- {kind: ServiceAccount, name: istiod, namespace: istio-system}
+- {kind: ServiceAccount, name: istiod{{ $suffix }}, namespace: istio-system}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: istiod
+  name: istiod{{ $suffix }}
   namespace: istio-system
   labels: {app: istiod}
 rules:
@@ -146,30 +149,32 @@ rules:
 # Which replica writes: looked at and renewed every two seconds.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
-  resourceNames: [istiod-lite-leader]
+  resourceNames: [istiod-lite-leader{{ $suffix }}]
   verbs: [get, patch]
+# `list` shows whether an istiod of Istio is running.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
-  verbs: [create]
+  verbs: [create, list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: istiod
+  name: istiod{{ $suffix }}
   namespace: istio-system
   labels: {app: istiod}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: istiod}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: istiod{{ $suffix }}}
 subjects:
-- {kind: ServiceAccount, name: istiod, namespace: istio-system}
+- {kind: ServiceAccount, name: istiod{{ $suffix }}, namespace: istio-system}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: istiod
+  name: istiod{{ $suffix }}
   namespace: istio-system
-  labels: {app: istiod, istio: pilot}
+  labels: {app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot{{ end }}}
 spec:
-  selector: {app: istiod}
+  selector: {app: istiod{{ $revision }}}
+  ipFamilyPolicy: PreferDualStack
   ports:
   # xDS and certificates, over TLS. There is no plaintext port, and no webhook that needs one.
   - {name: https-dns, port: 15012, targetPort: grpc, appProtocol: tls}
@@ -178,26 +183,26 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: istiod
+  name: istiod{{ $suffix }}
   namespace: istio-system
   labels: {app: istiod}
 spec:
   # Without any, traffic goes on, but pods that start get no certificate.
   minAvailable: {{ if gt (int .Values.istiod.replicas) 1 }}1{{ else }}0{{ end }}
   selector:
-    matchLabels: {app: istiod}
+    matchLabels: {app: istiod{{ $revision }}}
 ---
 # Where the cluster's network knows policies: proxies reach the port that authenticates them, and metrics are for this
 # namespace. Kubelets probe from the node and need no rule. README.md: a Prometheus elsewhere.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: istiod
+  name: istiod{{ $suffix }}
   namespace: istio-system
   labels: {app: istiod}
 spec:
   podSelector:
-    matchLabels: {app: istiod}
+    matchLabels: {app: istiod{{ $revision }}}
   policyTypes: [Ingress]
   ingress:
   - ports:
@@ -210,9 +215,9 @@ spec:
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: istiod
+  name: istiod{{ $suffix }}
   namespace: istio-system
-  labels: {app: istiod, istio: pilot}
+  labels: {app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot{{ end }}}
 spec:
   # All serve, one of them writes.
   replicas: {{ .Values.istiod.replicas }}
@@ -220,26 +225,33 @@ spec:
     type: RollingUpdate
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
-    matchLabels: {app: istiod}
+    matchLabels: {app: istiod{{ $revision }}}
   template:
     metadata:
       labels:
         app: istiod
+        {{- if $suffix }}
+        istio: istiod
+        istio.io/rev: culvert
+        {{- else }}
         istio: pilot
+        {{- end }}
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "15014"
     spec:
-      serviceAccountName: istiod
+      serviceAccountName: istiod{{ $suffix }}
       # A node that is short of room gives up others first: without it no pod that starts gets a certificate.
       priorityClassName: system-cluster-critical
       securityContext:
         runAsNonRoot: true
+        {{- if not $settings.openshift }}
         runAsUser: 1337
         runAsGroup: 1337
         fsGroup: 1337
+        {{- end }}
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
       - maxSkew: 1
@@ -248,25 +260,35 @@ spec:
         # Without the pods that an update replaces, or all new ones may land on one node.
         matchLabelKeys: [pod-template-hash]
         labelSelector:
-          matchLabels: {app: istiod}
-      nodeSelector: {kubernetes.io/os: linux}
+          matchLabels: {app: istiod{{ $revision }}}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") ($settings.istiodNodeSelector | default dict) | toJson }}
+      {{- with $settings.istiodTolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}
+      {{- with $settings.pullSecrets }}
+      imagePullSecrets:
+      {{- range . }}
+      - {name: {{ quote . }}}
+      {{- end }}
+      {{- end }}
       containers:
       - name: discovery
         image: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/istiod-lite:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        {{- with $settings.pullPolicy }}
+        imagePullPolicy: {{ quote . }}
+        {{- end }}
         args:
         - --source=kubernetes
         - --state=/var/lib/istiod-lite
-        - --listen=0.0.0.0:15012
         # Debug pages tell who is where: for those who may enter the pod, as by `kubectl port-forward`.
         - --admin=127.0.0.1:8080
-        - --monitoring=0.0.0.0:15014
-        {{- with .Values.revision }}
+        {{- with $settings.revisions }}
         - {{ printf "--revision=%s" . | quote }}
         {{- end }}
         {{- with .Values.trustDomain }}
         - {{ printf "--trust-domain=%s" . | quote }}
         {{- end }}
-        {{- with .Values.clusterId }}
+        {{- with $settings.clusterId }}
         - {{ printf "--cluster-id=%s" . | quote }}
         {{- end }}
         env:
@@ -274,9 +296,21 @@ spec:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         # What it runs for Gateways of class istio-waypoint.
         - {name: WAYPOINT_IMAGE, value: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/waypoint:{{ .Values.image.tag | default .Chart.AppVersion }}"}
+        {{- with $settings.pullSecrets }}
+        - {name: WAYPOINT_IMAGE_PULL_SECRETS, value: {{ join "," . | quote }}}
+        {{- end }}
+        {{- with $settings.pullPolicy }}
+        - {name: WAYPOINT_IMAGE_PULL_POLICY, value: {{ quote . }}}
+        {{- end }}
+        {{- if $settings.openshift }}
+        - {name: PLATFORM, value: openshift}
+        {{- end }}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}
+        {{- with $settings.clusterDomain }}
+        - {name: CLUSTER_DOMAIN, value: {{ quote . }}}
+        {{- end }}
         ports:
         - {name: grpc, containerPort: 15012}
         - {name: http, containerPort: 15014}
@@ -300,6 +334,9 @@ spec:
           failureThreshold: 4
         resources:
           requests: {{ toJson .Values.istiod.requests }}
+          {{- with .Values.istiod.limits }}
+          limits: {{ toJson . }}
+          {{- end }}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -315,7 +352,7 @@ spec:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: istio
+  name: istio{{ $suffix }}
   namespace: istio-system
   labels: {app: istiod}
 data:

@@ -1,3 +1,5 @@
+{{- $settings := include "culvert.settings" . | fromJson }}
+{{- $suffix := $settings.suffix }}
 # Made of deploy/base/redirect.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The node agent, in the place of Istio's istio-cni and under its names: its plugin lets no pod wait for a pod that is
@@ -5,15 +7,15 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: istio-cni
+  name: istio-cni{{ $suffix }}
   namespace: istio-system
-  labels: {k8s-app: istio-cni-node}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: istio-cni
-  labels: {k8s-app: istio-cni-node}
+  name: istio-cni{{ $suffix }}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
 rules:
 # Which of its node's pods are in the mesh: by their labels and those of their namespaces.
 - apiGroups: [""]
@@ -41,19 +43,19 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: istio-cni
-  labels: {k8s-app: istio-cni-node}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: istio-cni}
+  name: istio-cni{{ $suffix }}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: istio-cni{{ $suffix }}}
 subjects:
-- {kind: ServiceAccount, name: istio-cni, namespace: istio-system}
+- {kind: ServiceAccount, name: istio-cni{{ $suffix }}, namespace: istio-system}
 ---
 # A role can't say which node's: an agent changes its own node and the pods of that, by a token that names the node, and
 # nothing of them but what follows. Who gets hold of an agent's token on one node has no way to the others.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
-  name: istio-cni-own-node
-  labels: {k8s-app: istio-cni-node}
+  name: istio-cni-own-node{{ $suffix }}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -61,7 +63,7 @@ spec:
     - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes, pods/status]}
   matchConditions:
   - name: by-an-agent
-    expression: request.userInfo.username == "system:serviceaccount:istio-system:istio-cni"
+    expression: request.userInfo.username == "system:serviceaccount:istio-system:istio-cni{{ $suffix }}"
   variables:
   - name: node
     expression: request.userInfo.extra[?"authentication.kubernetes.io/node-name"].orValue(["none"])[0]
@@ -106,10 +108,10 @@ spec:
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
-  name: istio-cni-own-node
-  labels: {k8s-app: istio-cni-node}
+  name: istio-cni-own-node{{ $suffix }}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
 spec:
-  policyName: istio-cni-own-node
+  policyName: istio-cni-own-node{{ $suffix }}
   validationActions: [Deny]
 ---
 # Whether an agent that is told to end has a successor; if not, it takes the plugin off the node, which would start no more
@@ -117,34 +119,34 @@ spec:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: istio-cni
+  name: istio-cni{{ $suffix }}
   namespace: istio-system
-  labels: {k8s-app: istio-cni-node}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
 rules:
 - apiGroups: [apps]
   resources: [daemonsets]
-  resourceNames: [istio-cni-node]
+  resourceNames: [istio-cni-node{{ $suffix }}]
   verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: istio-cni
+  name: istio-cni{{ $suffix }}
   namespace: istio-system
-  labels: {k8s-app: istio-cni-node}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: istio-cni}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: istio-cni{{ $suffix }}}
 subjects:
-- {kind: ServiceAccount, name: istio-cni, namespace: istio-system}
+- {kind: ServiceAccount, name: istio-cni{{ $suffix }}, namespace: istio-system}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: istio-cni-node
+  name: istio-cni-node{{ $suffix }}
   namespace: istio-system
-  labels: {k8s-app: istio-cni-node}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
 spec:
   selector:
-    matchLabels: {k8s-app: istio-cni-node}
+    matchLabels: {k8s-app: istio-cni-node{{ $suffix }}}
   # One at a time, and not two on a node: ports and sockets are the node's own. Captured pods stay so meanwhile.
   updateStrategy:
     type: RollingUpdate
@@ -152,30 +154,44 @@ spec:
   template:
     metadata:
       labels:
-        k8s-app: istio-cni-node
+        k8s-app: istio-cni-node{{ $suffix }}
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
       annotations:
         prometheus.io/scrape: "true"
-        prometheus.io/port: "15014"
+        prometheus.io/port: "{{ $settings.metricsPort }}"
     spec:
-      serviceAccountName: istio-cni
+      serviceAccountName: istio-cni{{ $suffix }}
       priorityClassName: system-node-critical
       # It programs the node's own rules, and no plugin may have to wait for it.
-      hostNetwork: true
+      hostNetwork: {{ $settings.hostNetwork }}
       terminationGracePeriodSeconds: 30
-      nodeSelector: {kubernetes.io/os: linux}
+      {{- $labelled := $settings.labelledNodes | ternary (dict "culvert.io/agent" "culvert") dict }}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $labelled (.Values.cni.nodeSelector | default dict) | toJson }}
+      {{- with .Values.cni.tolerations }}
+      tolerations: {{ toJson . }}
+      {{- else }}
       tolerations:
       - {effect: NoSchedule, operator: Exists}
       - {effect: NoExecute, operator: Exists}
       - {key: CriticalAddonsOnly, operator: Exists}
+      {{- end }}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
         # The profile of container runtimes forbids to look at other processes, and so at the namespaces of pods.
         appArmorProfile: {type: Unconfined}
+      {{- with $settings.pullSecrets }}
+      imagePullSecrets:
+      {{- range . }}
+      - {name: {{ quote . }}}
+      {{- end }}
+      {{- end }}
       containers:
       - name: install-cni
         image: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/redirect:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        {{- with $settings.pullPolicy }}
+        imagePullPolicy: {{ quote . }}
+        {{- end }}
         args:
         - --source=kubernetes
         - --node-name=$(NODE_NAME)
@@ -185,31 +201,48 @@ spec:
         - --cni-net-dir=/host/etc/cni/net.d
         - --cni-bin-dir=/host/opt/cni/bin
         # For the kubelet alone.
-        - --health=127.0.0.1:8000
-        - --monitoring=0.0.0.0:15014
+        {{- if $settings.hostNetwork }}
+        - --health=127.0.0.1:{{ $settings.healthPort }}
+        {{- else }}
+        - --health=[::]:{{ $settings.healthPort }}
+        - --host-netns=/host/proc/1/ns/net
+        {{- end }}
+        - --monitoring=[::]:{{ $settings.metricsPort }}
         env:
         - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
         # Probes keep the node's address. `rewritten` is Istio's way, and is taken where the kernel can't tag.
         - {name: KUBELET_PROBES, value: tagged}
+        {{- if $suffix }}
+        - {name: DAEMON_SET_NAME, value: istio-cni-node{{ $suffix }}}
+        {{- end }}
+        {{- if $settings.openshift }}
+        - {name: CHAINED_CNI_PLUGIN, value: 'false'}
+        {{- end }}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}
         ports:
-        - {name: metrics, containerPort: 15014}
+        - {name: metrics, containerPort: {{ $settings.metricsPort }}}
         readinessProbe:
-          httpGet: {path: /readyz, port: 8000, host: 127.0.0.1}
+          httpGet: {path: /readyz, port: {{ $settings.healthPort }}{{ if $settings.hostNetwork }}, host: 127.0.0.1{{ end }}}
         livenessProbe:
-          httpGet: {path: /healthz, port: 8000, host: 127.0.0.1}
+          httpGet: {path: /healthz, port: {{ $settings.healthPort }}{{ if $settings.hostNetwork }}, host: 127.0.0.1{{ end }}}
           periodSeconds: 30
           timeoutSeconds: 10
           failureThreshold: 4
         resources:
           requests: {{ toJson .Values.cni.requests }}
+          {{- with .Values.cni.limits }}
+          limits: {{ toJson . }}
+          {{- end }}
         securityContext:
           runAsUser: 0
           runAsGroup: 0
           privileged: false
+          {{- with $settings.seLinuxOptions }}
+          seLinuxOptions: {{ toJson . }}
+          {{- end }}
           # SYS_ADMIN includes it; said otherwise the API server refuses.
           allowPrivilegeEscalation: true
           readOnlyRootFilesystem: true
@@ -224,7 +257,7 @@ spec:
         - {name: cni-bin, mountPath: /host/opt/cni/bin}
         - {name: proc, mountPath: /host/proc, readOnly: true}
         # Namespaces that the runtime makes later have to be seen too.
-        - {name: netns, mountPath: /host/var/run/netns, mountPropagation: HostToContainer}
+        - {name: netns, mountPath: {{ print "/host" $settings.folders.netnsDir | quote }}, mountPropagation: HostToContainer}
       volumes:
       # The plugin's socket, and what is remembered of pods.
       - name: run
@@ -233,10 +266,10 @@ spec:
         hostPath: {path: /var/run/ztunnel, type: DirectoryOrCreate}
       # Where the runtime of most clusters looks; README.md has the others.
       - name: cni-net
-        hostPath: {path: {{ .Values.cni.netDir | quote }}, type: DirectoryOrCreate}
+        hostPath: {path: {{ quote $settings.folders.netDir }}, type: DirectoryOrCreate}
       - name: cni-bin
-        hostPath: {path: {{ .Values.cni.binDir | quote }}, type: DirectoryOrCreate}
+        hostPath: {path: {{ quote $settings.folders.binDir }}, type: DirectoryOrCreate}
       - name: proc
         hostPath: {path: /proc, type: Directory}
       - name: netns
-        hostPath: {path: /var/run/netns, type: DirectoryOrCreate}
+        hostPath: {path: {{ quote $settings.folders.netnsDir }}, type: DirectoryOrCreate}

@@ -1,24 +1,26 @@
+{{- $settings := include "culvert.settings" . | fromJson }}
+{{- $suffix := $settings.suffix }}
 # Made of deploy/base/ztunnel.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The node's proxy. It asks the API server for nothing, so its account has no role.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: ztunnel
+  name: ztunnel{{ $suffix }}
   namespace: istio-system
-  labels: {app: ztunnel}
+  labels: {app: ztunnel{{ $suffix }}}
 # Its token is the one below, for the control plane.
 automountServiceAccountToken: false
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: ztunnel
+  name: ztunnel{{ $suffix }}
   namespace: istio-system
-  labels: {app: ztunnel}
+  labels: {app: ztunnel{{ $suffix }}}
 spec:
   selector:
-    matchLabels: {app: ztunnel}
+    matchLabels: {app: ztunnel{{ $suffix }}}
   # The next one takes the listeners over before the last one goes.
   updateStrategy:
     type: RollingUpdate
@@ -26,37 +28,57 @@ spec:
   template:
     metadata:
       labels:
-        app: ztunnel
+        app: ztunnel{{ $suffix }}
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "15020"
     spec:
-      serviceAccountName: ztunnel
+      serviceAccountName: ztunnel{{ $suffix }}
       priorityClassName: system-node-critical
       # Also how long open connections may go on after the next one has taken over.
       terminationGracePeriodSeconds: {{ .Values.ztunnel.gracePeriodSeconds }}
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
+      {{- if $settings.labelledNodes }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions: [{key: culvert.io/ztunnel, operator: In, values: [both, culvert]}]
+      {{- end }}
       # Pods of the mesh may run on any node.
+      {{- with .Values.ztunnel.tolerations }}
+      tolerations: {{ toJson . }}
+      {{- else }}
       tolerations:
       - {effect: NoSchedule, operator: Exists}
       - {effect: NoExecute, operator: Exists}
       - {key: CriticalAddonsOnly, operator: Exists}
+      {{- end }}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
+      {{- with $settings.pullSecrets }}
+      imagePullSecrets:
+      {{- range . }}
+      - {name: {{ quote . }}}
+      {{- end }}
+      {{- end }}
       containers:
       - name: istio-proxy
         image: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/ztunnel:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        {{- with $settings.pullPolicy }}
+        imagePullPolicy: {{ quote . }}
+        {{- end }}
         args: [proxy, ztunnel]
         env:
-        - {name: CA_ADDRESS, value: "istiod.istio-system.svc:15012"}
-        - {name: XDS_ADDRESS, value: "istiod.istio-system.svc:15012"}
+        - {name: CA_ADDRESS, value: "istiod{{ $suffix }}.istio-system.svc:15012"}
+        - {name: XDS_ADDRESS, value: "istiod{{ $suffix }}.istio-system.svc:15012"}
         - {name: CA_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
         - {name: XDS_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
         - {name: AUTH_TOKEN, value: /var/run/secrets/tokens/istio-token}
         - {name: INPOD_UDS, value: /var/run/ztunnel/ztunnel.sock}
-        - {name: ISTIO_META_CLUSTER_ID, value: {{ .Values.clusterId | default "Kubernetes" | quote }}}
+        - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
         - {name: ISTIO_META_ENABLE_HBONE, value: "true"}
         # As above.
         - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: {{ .Values.ztunnel.gracePeriodSeconds | quote }}}
@@ -68,6 +90,9 @@ spec:
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}
+        {{- with $settings.clusterDomain }}
+        - {name: CLUSTER_DOMAIN, value: {{ quote . }}}
+        {{- end }}
         ports:
         - {name: ztunnel-stats, containerPort: 15020}
         - {name: ready, containerPort: 15021}
@@ -76,11 +101,17 @@ spec:
         # No liveness probe: to start it anew cuts every connection of the node.
         resources:
           requests: {{ toJson .Values.ztunnel.requests }}
+          {{- with .Values.ztunnel.limits }}
+          limits: {{ toJson . }}
+          {{- end }}
         securityContext:
           # Root, to hold the capabilities; in Istio's group, by which its traffic is told.
           runAsUser: 0
           runAsGroup: 1337
           privileged: false
+          {{- with $settings.seLinuxOptions }}
+          seLinuxOptions: {{ toJson . }}
+          {{- end }}
           # SYS_ADMIN includes it; said otherwise the API server refuses.
           allowPrivilegeEscalation: true
           readOnlyRootFilesystem: true

@@ -11,78 +11,156 @@ use super::BASE;
 /// Where the templates lie.
 pub const TEMPLATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart/templates");
 /// Those that are of no file of the base.
-pub const OWN: [&str; 2] = ["NOTES.txt", "namespace.yaml"];
+pub const OWN: [&str; 4] = [
+    "NOTES.txt",
+    "_settings.tpl",
+    "namespace.yaml",
+    "openshift.yaml",
+];
 const COMMAND: &str = "BLESS=1 cargo test -p e2e --lib chart";
 
 /// A file of the base, and what becomes of some of its lines.
 struct Template {
     file: &'static str,
+    /// Each line occurs once. `LINE` in its replacement is the line itself.
     lines: &'static [(&'static str, &'static str)],
+    /// Text that is replaced wherever it occurs, after `lines`. It must occur.
+    everywhere: &'static [(&'static str, &'static str)],
     /// What is put around all of it.
     around: (&'static str, &'static str),
 }
 
 const PLAIN: (&str, &str) = ("", "");
 
-const TEMPLATED: [Template; 6] = [
+const TEMPLATED: [Template; 7] = [
     Template {
         file: "admission.yaml",
         lines: &[],
+        everywhere: &[],
         around: PLAIN,
     },
     Template {
         file: "crds.yaml",
         lines: &[],
+        everywhere: &[],
         around: DEFINITIONS,
     },
     Template {
         file: "crds-traffic.yaml",
         lines: &[],
+        everywhere: &[],
         around: DEFINITIONS,
     },
     Template {
-        file: "istiod-lite.yaml",
-        lines: &[
-            ("  replicas: 2", "  replicas: {{ .Values.istiod.replicas }}"),
-            (
-                "  minAvailable: 1",
-                "  minAvailable: {{ if gt (int .Values.istiod.replicas) 1 }}1{{ else }}0{{ end }}",
-            ),
-            (
-                "        image: culvert/istiod-lite:VERSION",
-                "        image: IMAGE(istiod-lite)",
-            ),
-            (
-                "        - --monitoring=0.0.0.0:15014",
-                r#"        - --monitoring=0.0.0.0:15014
-        {{- with .Values.revision }}
+        file: "quota.yaml",
+        lines: &[],
+        everywhere: &[],
+        around: PLAIN,
+    },
+    ISTIOD,
+    AGENT,
+    ZTUNNEL,
+];
+
+const ISTIOD: Template = Template {
+    file: "istiod-lite.yaml",
+    lines: &[
+        ("  replicas: 2", "  replicas: {{ .Values.istiod.replicas }}"),
+        (
+            "  minAvailable: 1",
+            "  minAvailable: {{ if gt (int .Values.istiod.replicas) 1 }}1{{ else }}0{{ end }}",
+        ),
+        (
+            "        istio: pilot",
+            "        {{- if $suffix }}
+        istio: istiod
+        istio.io/rev: culvert
+        {{- else }}
+        istio: pilot
+        {{- end }}",
+        ),
+        (
+            "        runAsUser: 1337\n        runAsGroup: 1337\n        fsGroup: 1337",
+            "        {{- if not $settings.openshift }}\nLINE\n        {{- end }}",
+        ),
+        (
+            "      nodeSelector: {kubernetes.io/os: linux}",
+            r#"      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") ($settings.istiodNodeSelector | default dict) | toJson }}
+      {{- with $settings.istiodTolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}"#,
+        ),
+        PULL_SECRETS,
+        (
+            "        image: culvert/istiod-lite:VERSION",
+            "        image: IMAGE(istiod-lite)",
+        ),
+        (
+            "        - --admin=127.0.0.1:8080",
+            r#"LINE
+        {{- with $settings.revisions }}
         - {{ printf "--revision=%s" . | quote }}
         {{- end }}
         {{- with .Values.trustDomain }}
         - {{ printf "--trust-domain=%s" . | quote }}
         {{- end }}
-        {{- with .Values.clusterId }}
+        {{- with $settings.clusterId }}
         - {{ printf "--cluster-id=%s" . | quote }}
         {{- end }}"#,
-            ),
-            (
-                r#"        - {name: WAYPOINT_IMAGE, value: "culvert/waypoint:VERSION"}"#,
-                "        - {name: WAYPOINT_IMAGE, value: IMAGE(waypoint)}",
-            ),
-            LOG,
-            (
-                "          requests: {cpu: 100m, memory: 256Mi}",
-                "          requests: {{ toJson .Values.istiod.requests }}",
-            ),
-        ],
-        around: (
-            "",
-            r"{{- with .Values.meshConfig }}
+        ),
+        (
+            r#"        - {name: WAYPOINT_IMAGE, value: "culvert/waypoint:VERSION"}"#,
+            r#"        - {name: WAYPOINT_IMAGE, value: IMAGE(waypoint)}
+        {{- with $settings.pullSecrets }}
+        - {name: WAYPOINT_IMAGE_PULL_SECRETS, value: {{ join "," . | quote }}}
+        {{- end }}
+        {{- with $settings.pullPolicy }}
+        - {name: WAYPOINT_IMAGE_PULL_POLICY, value: {{ quote . }}}
+        {{- end }}
+        {{- if $settings.openshift }}
+        - {name: PLATFORM, value: openshift}
+        {{- end }}"#,
+        ),
+        CLUSTER_DOMAIN,
+        LOG,
+        (
+            "          requests: {cpu: 100m, memory: 256Mi}",
+            "RESOURCES(istiod)",
+        ),
+    ],
+    everywhere: &[
+        ("name: istiod\n", "name: istiod{{ $suffix }}\n"),
+        ("Name: istiod\n", "Name: istiod{{ $suffix }}\n"),
+        ("name: istiod,", "name: istiod{{ $suffix }},"),
+        ("name: istiod}", "name: istiod{{ $suffix }}}"),
+        (
+            "clusterrole-istio-system",
+            "clusterrole-istio-system{{ $suffix }}",
+        ),
+        ("istiod-lite-leader", "istiod-lite-leader{{ $suffix }}"),
+        // Istio's own revisions are labelled this way, and its default revision selects `istio: pilot`.
+        (
+            "{app: istiod, istio: pilot}",
+            "{app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot{{ end }}}",
+        ),
+        (
+            "selector: {app: istiod}",
+            "selector: {app: istiod{{ $revision }}}",
+        ),
+        (
+            "matchLabels: {app: istiod}",
+            "matchLabels: {app: istiod{{ $revision }}}",
+        ),
+    ],
+    around: (
+        r#"{{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
+"#,
+        r"{{- with .Values.meshConfig }}
 ---
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: istio
+  name: istio{{ $suffix }}
   namespace: istio-system
   labels: {app: istiod}
 data:
@@ -90,63 +168,190 @@ data:
     {{- toYaml . | nindent 4 }}
 {{- end }}
 ",
+    ),
+};
+
+const AGENT: Template = Template {
+    file: "redirect.yaml",
+    lines: &[
+        (
+            "      nodeSelector: {kubernetes.io/os: linux}",
+            r#"      {{- $labelled := $settings.labelledNodes | ternary (dict "culvert.io/agent" "culvert") dict }}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $labelled (.Values.cni.nodeSelector | default dict) | toJson }}"#,
         ),
-    },
-    Template {
-        file: "redirect.yaml",
-        lines: &[
-            (
-                "        image: culvert/redirect:VERSION",
-                "        image: IMAGE(redirect)",
-            ),
-            LOG,
-            (
-                "          requests: {cpu: 100m, memory: 100Mi}",
-                "          requests: {{ toJson .Values.cni.requests }}",
-            ),
-            (
-                "        hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}",
-                "        hostPath: {path: {{ .Values.cni.netDir | quote }}, type: DirectoryOrCreate}",
-            ),
-            (
-                "        hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}",
-                "        hostPath: {path: {{ .Values.cni.binDir | quote }}, type: DirectoryOrCreate}",
-            ),
-        ],
-        around: PLAIN,
-    },
-    Template {
-        file: "ztunnel.yaml",
-        lines: &[
-            (
-                "        image: culvert/ztunnel:VERSION",
-                "        image: IMAGE(ztunnel)",
-            ),
-            LOG,
-            (
-                "          requests: {cpu: 200m, memory: 512Mi}",
-                "          requests: {{ toJson .Values.ztunnel.requests }}",
-            ),
-            (
-                "      terminationGracePeriodSeconds: 30",
-                "      terminationGracePeriodSeconds: {{ .Values.ztunnel.gracePeriodSeconds }}",
-            ),
-            (
-                r#"        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: "30"}"#,
-                "        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: {{ .Values.ztunnel.gracePeriodSeconds | quote }}}",
-            ),
-            (
-                "        - {name: ISTIO_META_CLUSTER_ID, value: Kubernetes}",
-                r#"        - {name: ISTIO_META_CLUSTER_ID, value: {{ .Values.clusterId | default "Kubernetes" | quote }}}"#,
-            ),
-        ],
-        around: PLAIN,
-    },
-];
+        (
+            TOLERATIONS,
+            "      {{- with .Values.cni.tolerations }}\n      tolerations: {{ toJson . }}\n      {{- else }}\nLINE\n      {{- end }}",
+        ),
+        PULL_SECRETS,
+        (
+            "        image: culvert/redirect:VERSION",
+            "        image: IMAGE(redirect)",
+        ),
+        (
+            "        - {name: KUBELET_PROBES, value: tagged}",
+            "LINE
+        {{- if $suffix }}
+        - {name: DAEMON_SET_NAME, value: istio-cni-node{{ $suffix }}}
+        {{- end }}
+        {{- if $settings.openshift }}
+        - {name: CHAINED_CNI_PLUGIN, value: 'false'}
+        {{- end }}",
+        ),
+        (
+            "      hostNetwork: true",
+            "      hostNetwork: {{ $settings.hostNetwork }}",
+        ),
+        (
+            "        - --health=127.0.0.1:8000",
+            "        {{- if $settings.hostNetwork }}
+        - --health=127.0.0.1:{{ $settings.healthPort }}
+        {{- else }}
+        - --health=[::]:{{ $settings.healthPort }}
+        - --host-netns=/host/proc/1/ns/net
+        {{- end }}",
+        ),
+        LOG,
+        (
+            "          requests: {cpu: 100m, memory: 100Mi}",
+            "RESOURCES(cni)",
+        ),
+        SELINUX,
+    ],
+    everywhere: &[
+        ("15014", "{{ $settings.metricsPort }}"),
+        (
+            "8000, host: 127.0.0.1}",
+            "{{ $settings.healthPort }}{{ if $settings.hostNetwork }}, host: 127.0.0.1{{ end }}}",
+        ),
+        (
+            "{path: /etc/cni/net.d,",
+            "{path: {{ quote $settings.folders.netDir }},",
+        ),
+        (
+            "{path: /opt/cni/bin,",
+            "{path: {{ quote $settings.folders.binDir }},",
+        ),
+        (
+            "{path: /var/run/netns,",
+            "{path: {{ quote $settings.folders.netnsDir }},",
+        ),
+        // The runtime passes paths of the node, which the agent opens under /host.
+        (
+            "mountPath: /host/var/run/netns,",
+            r#"mountPath: {{ print "/host" $settings.folders.netnsDir | quote }},"#,
+        ),
+        (": istio-cni\n", ": istio-cni{{ $suffix }}\n"),
+        (": istio-cni,", ": istio-cni{{ $suffix }},"),
+        (": istio-cni}", ": istio-cni{{ $suffix }}}"),
+        (":istio-cni\"", ":istio-cni{{ $suffix }}\""),
+        (": istio-cni-own-node", ": istio-cni-own-node{{ $suffix }}"),
+        (": istio-cni-node\n", ": istio-cni-node{{ $suffix }}\n"),
+        (": istio-cni-node}", ": istio-cni-node{{ $suffix }}}"),
+        ("[istio-cni-node]", "[istio-cni-node{{ $suffix }}]"),
+    ],
+    around: PLAIN,
+};
+
+const ZTUNNEL: Template = Template {
+    file: "ztunnel.yaml",
+    lines: &[
+        (
+            "      nodeSelector: {kubernetes.io/os: linux}",
+            r#"      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
+      {{- if $settings.labelledNodes }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions: [{key: culvert.io/ztunnel, operator: In, values: [both, culvert]}]
+      {{- end }}"#,
+        ),
+        (
+            TOLERATIONS,
+            "      {{- with .Values.ztunnel.tolerations }}\n      tolerations: {{ toJson . }}\n      {{- else }}\nLINE\n      {{- end }}",
+        ),
+        PULL_SECRETS,
+        (
+            "        image: culvert/ztunnel:VERSION",
+            "        image: IMAGE(ztunnel)",
+        ),
+        CLUSTER_DOMAIN,
+        LOG,
+        (
+            "          requests: {cpu: 200m, memory: 512Mi}",
+            "RESOURCES(ztunnel)",
+        ),
+        (
+            "      terminationGracePeriodSeconds: 30",
+            "      terminationGracePeriodSeconds: {{ .Values.ztunnel.gracePeriodSeconds }}",
+        ),
+        (
+            r#"        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: "30"}"#,
+            "        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: {{ .Values.ztunnel.gracePeriodSeconds | quote }}}",
+        ),
+        (
+            "        - {name: ISTIO_META_CLUSTER_ID, value: Kubernetes}",
+            r#"        - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}"#,
+        ),
+        SELINUX,
+    ],
+    everywhere: &[
+        (": ztunnel\n", ": ztunnel{{ $suffix }}\n"),
+        ("{app: ztunnel}", "{app: ztunnel{{ $suffix }}}"),
+        (
+            "istiod.istio-system.svc",
+            "istiod{{ $suffix }}.istio-system.svc",
+        ),
+    ],
+    around: PLAIN,
+};
+
+/// Defines the variables of a template that uses them.
+const SETTINGS: &str = r#"{{- $settings := include "culvert.settings" . | fromJson }}
+{{- $suffix := $settings.suffix }}
+"#;
+
+const TOLERATIONS: &str = "      tolerations:
+      - {effect: NoSchedule, operator: Exists}
+      - {effect: NoExecute, operator: Exists}
+      - {key: CriticalAddonsOnly, operator: Exists}";
+
+const PULL_SECRETS: (&str, &str) = (
+    "      containers:",
+    "      {{- with $settings.pullSecrets }}
+      imagePullSecrets:
+      {{- range . }}
+      - {name: {{ quote . }}}
+      {{- end }}
+      {{- end }}
+LINE",
+);
+
+const CLUSTER_DOMAIN: (&str, &str) = (
+    "        - {name: LOG_FORMAT, value: json}",
+    "LINE
+        {{- with $settings.clusterDomain }}
+        - {name: CLUSTER_DOMAIN, value: {{ quote . }}}
+        {{- end }}",
+);
+
+const SELINUX: (&str, &str) = (
+    "          privileged: false",
+    "LINE
+          {{- with $settings.seLinuxOptions }}
+          seLinuxOptions: {{ toJson . }}
+          {{- end }}",
+);
+
+const PULL_POLICY: &str = "
+        {{- with $settings.pullPolicy }}
+        imagePullPolicy: {{ quote . }}
+        {{- end }}";
 
 /// Templates, and not Helm's folder `crds`: what lies there is never upgraded, and a kind that the next version adds would
 /// be missing. Like there they stay when the chart goes, for with a definition go all policies of its kind.
-const DEFINITIONS: (&str, &str) = ("{{- if .Values.crds }}\n", "{{- end }}\n");
+const DEFINITIONS: (&str, &str) = ("{{- if and .Values.crds (not $suffix) }}\n", "{{- end }}\n");
 const METADATA: &str = "\nmetadata:\n";
 /// The only thing that the chart's definitions have and the base's don't.
 pub const KEPT: (&str, &str) = ("helm.sh/resource-policy", "keep");
@@ -180,6 +385,7 @@ impl Template {
         ensure!(!base.contains("{{"), "Helm would take {{{{ for its own");
         let mut text = base.to_owned();
         for (line, becomes) in self.lines {
+            let becomes = with_resources(&with_image(becomes)).replace("LINE", line);
             let line = format!("\n{}\n", with_version(line));
             let found = text.matches(&line).count();
             ensure!(
@@ -187,7 +393,14 @@ impl Template {
                 "the line `{}` is there {found} times; e2e/src/deploy/chart.rs names it",
                 line.trim()
             );
-            text = text.replace(&line, &format!("\n{}\n", with_image(becomes)));
+            text = text.replace(&line, &format!("\n{becomes}\n"));
+        }
+        for (part, becomes) in self.everywhere {
+            ensure!(
+                text.contains(part),
+                "{part:?} is missing; e2e/src/deploy/chart.rs names it"
+            );
+            text = text.replace(part, becomes);
         }
         if self.around == DEFINITIONS {
             let (key, value) = KEPT;
@@ -195,8 +408,10 @@ impl Template {
             text = text.replace(METADATA, &kept);
         }
         let (before, after) = self.around;
+        let uses_settings = [before, &text].iter().any(|text| text.contains("$suffix"));
+        let settings = if uses_settings { SETTINGS } else { "" };
         Ok(format!(
-            "{before}# Made of deploy/base/{}: `{COMMAND}` writes this file.\n{text}{after}",
+            "{settings}{before}# Made of deploy/base/{}: `{COMMAND}` writes this file.\n{text}{after}",
             self.file
         ))
     }
@@ -212,9 +427,28 @@ fn with_image(line: &str) -> String {
         return line.to_owned();
     };
     let (name, after) = rest.split_once(')').unwrap_or((rest, ""));
+    let after = match before.trim() {
+        "image:" => PULL_POLICY,
+        _ => after,
+    };
     format!(
         r#"{before}"{{{{ with .Values.image.registry }}}}{{{{ . }}}}/{{{{ end }}}}culvert/{name}:{{{{ .Values.image.tag | default .Chart.AppVersion }}}}"{after}"#
     )
+}
+
+/// `RESOURCES(name)` is the requests and limits in the values under this name.
+fn with_resources(line: &str) -> String {
+    let name = line
+        .strip_prefix("RESOURCES(")
+        .and_then(|rest| rest.strip_suffix(')'));
+    let Some(name) = name else {
+        return line.to_owned();
+    };
+    "          requests: {{ toJson .Values.NAME.requests }}
+          {{- with .Values.NAME.limits }}
+          limits: {{ toJson . }}
+          {{- end }}"
+        .replace("NAME", name)
 }
 
 #[cfg(test)]
@@ -270,6 +504,7 @@ mod tests {
         let template = Template {
             file: "a.yaml",
             lines: &[("  replicas: 2", "  replicas: {{ 2 }}")],
+            everywhere: &[],
             around: PLAIN,
         };
         for (base, part) in [

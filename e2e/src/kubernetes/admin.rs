@@ -302,7 +302,7 @@ pub enum End<'a> {
 }
 
 /// Kinds that nobody follows, and that are put into clusters all the same.
-const OTHERS: [(&str, &str, Scope); 12] = [
+const OTHERS: [(&str, &str, Scope); 13] = [
     ("ClusterRole", "clusterroles", Scope::Cluster),
     ("ClusterRoleBinding", "clusterrolebindings", Scope::Cluster),
     (
@@ -314,6 +314,7 @@ const OTHERS: [(&str, &str, Scope); 12] = [
     ("Lease", "leases", Scope::Namespace),
     ("NetworkPolicy", "networkpolicies", Scope::Namespace),
     ("ReplicaSet", "replicasets", Scope::Namespace),
+    ("ResourceQuota", "resourcequotas", Scope::Namespace),
     ("Role", "roles", Scope::Namespace),
     ("RoleBinding", "rolebindings", Scope::Namespace),
     ("Secret", "secrets", Scope::Namespace),

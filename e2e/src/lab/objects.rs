@@ -284,11 +284,12 @@ impl Objects {
 
 /// What `deploy/base` brings to a cluster, but for what the lab itself plays: workloads, and what leads to them.
 pub(super) fn deployed() -> Result<Vec<Value>> {
-    const LEFT_OUT: [&str; 5] = [
+    const LEFT_OUT: [&str; 6] = [
         "DaemonSet",
         "Deployment",
         "NetworkPolicy",
         "PodDisruptionBudget",
+        "ResourceQuota",
         "Service",
     ];
     let mut objects = crate::deploy::objects()?;

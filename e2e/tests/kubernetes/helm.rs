@@ -5,7 +5,7 @@
 use anyhow::{Context as _, Result, ensure};
 use e2e::clients::Client::Helm;
 use e2e::deploy;
-use e2e::kubernetes::Cluster;
+use e2e::kubernetes::{Cluster, End};
 use serde_json::{Value, json};
 
 use super::ground::{namespace, policy};
@@ -115,5 +115,37 @@ async fn kinds_that_somebody_else_has_defined_are_left_to_them() -> Result<()> {
     ensure!(replicas(&cluster).await? == 2);
     let now = cluster.get(&theirs).await?;
     assert_eq!(now["metadata"]["labels"], json!({"whose": "istio"}));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plain_install_over_istio_is_refused_and_keeps_its_names_on_upgrade() -> Result<()> {
+    let cluster = Cluster::pooled().await?;
+    let objects = deploy::objects()?;
+    cluster.put(&objects[0]).await?;
+    let istiod = objects.iter().find(|object| object["kind"] == "Deployment");
+    let mut istiod = istiod.context("no Deployment")?.clone();
+    istiod["spec"]["selector"] = json!({"matchLabels": {"istio": "pilot"}});
+    cluster.put(&istiod).await?;
+    let install = ["install", "culvert", CHART, "--set=crds=false"];
+    let refused = format!(
+        "{:#}",
+        helm(&cluster, &install).err().context("it was installed")?
+    );
+    ensure!(refused.contains("Istio is installed"), "{refused}");
+
+    cluster.ask_to_end(&istiod, End::InItsTime).await?;
+    helm(&cluster, &install)?;
+    helm(
+        &cluster,
+        &[
+            "upgrade",
+            "culvert",
+            CHART,
+            "--reuse-values",
+            "--set=revision=culvert,istiod.replicas=3",
+        ],
+    )?;
+    ensure!(replicas(&cluster).await? == 3);
     Ok(())
 }

@@ -1,0 +1,13 @@
+# SPDX-License-Identifier: Apache-2.0
+# GKE admits pods of the two critical priority classes only in a namespace that has a quota for them. The number is meant
+# never to be reached: three pods on each of 15,000 nodes, and the control plane.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: critical-pods
+  namespace: istio-system
+spec:
+  hard: {pods: 50k}
+  scopeSelector:
+    matchExpressions:
+    - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}

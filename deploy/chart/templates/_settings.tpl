@@ -1,0 +1,80 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
+
+{{- /* The settings that follow from several values, as JSON. A value that is newer than the first release may be missing:
+`helm upgrade --reuse-values` does not add new defaults. */ -}}
+{{- define "culvert.settings" -}}
+{{- $values := .Values }}
+{{- $global := $values.global | default dict }}
+
+{{- $installed := lookup "apps/v1" "Deployment" "istio-system" "istiod" }}
+{{- $ours := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $installed) .Release.Name }}
+{{- $revisions := splitList "," $values.revision | compact }}
+{{- $sideBySide := and (eq (first $revisions | toString) "culvert") (not $ours) }}
+{{- if kindIs "bool" $values.sideBySide }}
+{{- $sideBySide = $values.sideBySide }}
+{{- end }}
+{{- if $sideBySide }}
+{{- $revisions = concat (list "culvert") $revisions (list "default") | uniq }}
+{{- else if and (dig "spec" "selector" "matchLabels" "istio" "" $installed) (not $ours) }}
+{{- fail "Istio is installed in istio-system, and this install has the same names: add --set revision=culvert and follow docs/migrating-from-istio.md" }}
+{{- end }}
+
+{{- $platform := $values.platform | default $global.platform | default (contains "-gke" .Capabilities.KubeVersion.Version | ternary "gke" "") }}
+{{- $k3s := "/var/lib/rancher/k3s/agent/etc/cni/net.d" }}
+{{- $folders := get (dict
+  "gke" (dict "binDir" "/home/kubernetes/bin")
+  "k3s" (dict "netDir" $k3s "binDir" "/var/lib/rancher/k3s/data/cni")
+  "k3d" (dict "netDir" $k3s "binDir" "/bin")
+  "microk8s" (dict "netDir" "/var/snap/microk8s/current/args/cni-network" "binDir" "/var/snap/microk8s/current/opt/cni/bin")
+  "minikube" (dict "netnsDir" "/var/run/docker/netns")
+  "openshift" (dict "netDir" "/etc/cni/multus/net.d" "binDir" "/var/lib/cni/bin")
+) $platform | default dict }}
+{{- range $name, $default := dict "netDir" "/etc/cni/net.d" "binDir" "/opt/cni/bin" "netnsDir" "/var/run/netns" }}
+{{- $given := get $values.cni $name | default $default }}
+{{- if or (ne $given $default) (not (hasKey $folders $name)) }}
+{{- $_ := set $folders $name $given }}
+{{- end }}
+{{- end }}
+
+{{- $pullSecrets := list }}
+{{- range $values.image.pullSecrets | default $global.imagePullSecrets }}
+{{- $pullSecrets = append $pullSecrets (kindIs "map" . | ternary . (dict "name" .)).name }}
+{{- end }}
+
+{{- dict
+  "suffix" ($sideBySide | ternary "-culvert" "")
+  "labelledNodes" (and $sideBySide (not $values.allNodes))
+  "revisions" (join "," $revisions)
+  "openshift" (eq $platform "openshift")
+  "folders" $folders
+  "hostNetwork" (ne (toString $values.cni.hostNetwork) "false")
+  "healthPort" ($values.cni.healthPort | default 8000)
+  "metricsPort" ($values.cni.metricsPort | default 15014)
+  "seLinuxOptions" ($values.seLinuxOptions | default (eq $platform "openshift" | ternary (dict "type" "spc_t") dict))
+  "pullSecrets" $pullSecrets
+  "pullPolicy" ($values.image.pullPolicy | default $global.imagePullPolicy)
+  "clusterDomain" ($values.clusterDomain | default ($global.proxy).clusterDomain)
+  "clusterId" ($values.clusterId | default ($global.multiCluster).clusterName)
+  "istiodNodeSelector" ($values.istiod.nodeSelector | default $global.defaultNodeSelector)
+  "istiodTolerations" ($values.istiod.tolerations | default $global.defaultTolerations)
+  | toJson }}
+{{- end }}
+
+{{- /* One line for each `global.*` value that is set and has no effect. */ -}}
+{{- define "culvert.warnings" -}}
+{{- $honoured := list "imagePullSecrets" "imagePullPolicy" "defaultNodeSelector" "defaultTolerations" "proxy.clusterDomain" "multiCluster.clusterName" }}
+{{- $platforms := list "eks" "gke" "aks" "k3s" "k3d" "microk8s" "minikube" "openshift" }}
+{{- $instead := dict "hub" "image.registry" "tag" "image.tag" "trustDomain" "trustDomain" "logging" "logLevel" "defaultResources" "requests and limits of istiod, cni and ztunnel" }}
+{{- $given := dict }}
+{{- range $key, $value := .Values.global }}
+{{- if and (has $key (list "proxy" "multiCluster")) (kindIs "map" $value) }}
+{{- range $inner, $value := $value }}{{ $_ := set $given (print $key "." $inner) $value }}{{ end }}
+{{- else }}{{ $_ := set $given $key $value }}{{ end }}
+{{- end }}
+{{- range $key, $value := $given }}
+{{- $matches := or (and (eq $key "platform") (has $value $platforms)) (and (eq $key "istioNamespace") (eq (toString $value) "istio-system")) }}
+{{- if not (or (has $key $honoured) $matches) }}
+WARNING: global.{{ $key }} is not supported and has no effect{{ with get $instead $key }}; use {{ . }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}

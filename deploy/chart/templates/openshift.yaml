@@ -1,0 +1,34 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
+{{- $settings := include "culvert.settings" . | fromJson }}
+{{- if $settings.openshift }}
+# OpenShift admits pods with capabilities and host paths only under the `privileged` security context constraints.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: culvert-privileged
+  namespace: istio-system
+rules:
+- apiGroups: [security.openshift.io]
+  resources: [securitycontextconstraints]
+  resourceNames: [privileged]
+  verbs: [use]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: culvert-privileged
+  namespace: istio-system
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: culvert-privileged}
+subjects:
+- {kind: ServiceAccount, name: istio-cni{{ $settings.suffix }}, namespace: istio-system}
+- {kind: ServiceAccount, name: ztunnel{{ $settings.suffix }}, namespace: istio-system}
+{{- if not $settings.suffix }}
+---
+# Lets Multus call the plugin. Side by side, Istio's own remains.
+apiVersion: k8s.cni.cncf.io/v1
+kind: NetworkAttachmentDefinition
+metadata:
+  name: istio-cni
+  namespace: default
+{{- end }}
+{{- end }}

@@ -1,0 +1,13 @@
+# SPDX-License-Identifier: Apache-2.0
+# Culvert under its own names, on every node: step 7 of docs/migrating-from-istio.md. Do not apply it while Istio runs.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+- ../base
+- renamed.yaml
+# Of the base, only the admission policies and the quota remain.
+patches:
+- target: {kind: CustomResourceDefinition|Namespace}
+  patch: '{$patch: delete, apiVersion: v1, kind: Any, metadata: {name: any}}'
+- target: {name: istiod|istiod-clusterrole-istio-system|istio-cni|istio-cni-own-node|istio-cni-node|ztunnel}
+  patch: '{$patch: delete, apiVersion: v1, kind: Any, metadata: {name: any}}'
