@@ -9,6 +9,7 @@
 //!  kernel                                                              └── addresses of its interfaces
 //! ```
 //! Istio's control plane says no UID. Then a pod can't be told from a predecessor of the same name, account and address.
+//! A workload that has no address yet, as during a `postStart` hook, is bound by its UID alone, and only as a client.
 //!
 //! In: what each of them says at this moment, and the address that a connection comes from or goes to. Out: the
 //! workload, or why the pod must not speak as it. A namespace handed over under the wrong name, a description of the pod
@@ -16,9 +17,10 @@
 //! decided or sent.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use capture::contract::OUTBOUND_PORT;
 use mesh::{Store, Workload};
 
 use crate::pods::{PodInfo, PodUid};
@@ -96,7 +98,8 @@ impl Handed<'_> {
         let named = store.local_workloads(&info.namespace, &info.service_account, &info.name);
         let (mut elsewhere, mut other) = (None, None);
         for workload in named {
-            if !workload.addresses.iter().any(|ip| self.held.contains(ip)) {
+            let by_uid = workload.addresses.is_empty() && workload.pod_uid.is_some();
+            if !by_uid && !workload.addresses.iter().any(|ip| self.held.contains(ip)) {
                 elsewhere.get_or_insert(workload);
                 continue;
             }
@@ -142,6 +145,26 @@ impl Handed<'_> {
         Ok(workload)
     }
 
+    /// The workload that the pod is, for an outbound connection. The source may be an address that the control plane does
+    /// not list: that of a second interface, or of a guest behind a rerouted one.
+    ///
+    /// # Errors
+    /// Says why it is none, or that a client outside the pod has connected to the outbound listener itself.
+    pub fn workload_from(
+        &self,
+        store: &Store,
+        source: IpAddr,
+        destination: SocketAddr,
+    ) -> Result<Arc<Workload>, Unbound> {
+        if destination.port() == OUTBOUND_PORT && !self.held.contains(&source) {
+            return Err(Unbound::UnconfiguredAddress {
+                address: source,
+                pod: self.info.clone(),
+            });
+        }
+        self.workload(store)
+    }
+
     /// The workload that the pod is, and an address by which it is both known and reached: of the destination's family
     /// if it has one.
     ///
@@ -158,7 +181,10 @@ impl Handed<'_> {
             .iter()
             .filter(|ip| self.held.contains(ip));
         let own = own.max_by_key(|ip| ip.is_ipv4() == destination.is_ipv4());
-        let own = *own.expect("broken invariant: a pod is known by an address that it has");
+        let own = *own.ok_or_else(|| Unbound::ForeignNamespace {
+            pod: self.info.clone(),
+            described: list(&workload.addresses),
+        })?;
         Ok((workload, own))
     }
 
@@ -179,6 +205,12 @@ impl Handed<'_> {
             });
         }
         let workload = self.workload(store)?;
+        if workload.addresses.is_empty() {
+            return Err(Unbound::ForeignAddress {
+                address,
+                pod: self.info.clone(),
+            });
+        }
         if !workload.addresses.contains(&address)
             && let Some(owner) = store.workload_by_ip(&workload.network, address)
         {

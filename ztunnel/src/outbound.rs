@@ -85,7 +85,7 @@ pub fn serve(
 #[derive(Clone, Copy)]
 pub struct Connection<'a> {
     pub worker: WorkerId,
-    /// The address it comes from, one of the pod's.
+    /// The address it comes from: one of the pod's, or of a guest in it.
     pub peer: SocketAddr,
     /// Where it wants to go.
     pub destination: SocketAddr,
@@ -115,7 +115,7 @@ async fn identify(
     if pod.own_ports().is_loop(destination, &[peer.ip()]) {
         return Err(Failure::Loop(destination));
     }
-    pod.workload_at(peer.ip()).await
+    pod.workload_from(peer.ip(), destination).await
 }
 
 /// A connection that a pod opens.
@@ -140,6 +140,16 @@ impl<'a> Caller<'a> {
             source: connection.source,
             trace,
         }
+    }
+
+    /// The source that other proxies are given. It is always an address of the workload, because they may authorize by it.
+    fn stated_source(&self) -> Option<SocketAddr> {
+        let own = &self.source.addresses;
+        if own.contains(&self.peer.ip()) {
+            return Some(self.peer);
+        }
+        let ip = own.iter().find(|ip| ip.is_ipv4() == self.peer.is_ipv4());
+        Some(SocketAddr::new(*ip.or(own.first())?, self.peer.port()))
     }
 
     /// Opens the way to the other end; none where the client was refused, which is recorded.

@@ -174,6 +174,50 @@ fn a_pod_speaks_from_its_own_addresses_alone() {
 }
 
 #[test]
+fn only_the_outbound_port_itself_is_closed_to_sources_outside_the_pod() {
+    let store = store([described("c", "web", "web", &["10.0.0.1"])]);
+    let case = Case {
+        store: &store,
+        held: &["10.0.0.1", "169.254.172.2"],
+    };
+    let opens = |from: &str, to: &str| {
+        case.ask(|handed, store| handed.workload_from(store, ip(from), to.parse().unwrap()))
+    };
+    assert_eq!(opens("169.254.172.2", "198.51.100.1:80"), "yes");
+    assert_eq!(opens("192.168.122.2", "10.96.0.1:80"), "yes");
+    assert!(opens("10.0.0.2", "10.0.0.1:15001").contains("is not configured"));
+}
+
+#[test]
+fn a_workload_without_addresses_is_bound_by_its_uid_and_only_as_a_client() {
+    for (uid, client) in [("u1", true), ("u0", false), ("", false)] {
+        let store = store([Workload {
+            pod_uid: (!uid.is_empty()).then(|| Box::new(uid.into())),
+            ..described("c", "web", "web", &[])
+        }]);
+        let case = Case {
+            store: &store,
+            held: &["10.0.0.1"],
+        };
+        let (own, to) = (ip("10.0.0.1"), "10.96.0.1:80".parse().unwrap());
+        let opens = case.ask(|handed, store| handed.workload_from(store, own, to));
+        assert_eq!(opens == "yes", client, "{uid}: {opens}");
+        assert_ne!(
+            case.ask(|handed, store| handed.workload_at(store, own)),
+            "yes"
+        );
+        assert_ne!(
+            case.ask(|handed, store| handed.workload_reached(store, own)),
+            "yes"
+        );
+        assert_ne!(
+            case.ask(|handed, store| handed.workload_towards(store, own)),
+            "yes"
+        );
+    }
+}
+
+#[test]
 fn a_connection_without_an_address_gets_one_that_the_pod_has_of_the_destinations_family() {
     let store = store([described("c", "web", "web", &["10.0.0.1", "fd00::1"])]);
     let towards = |held: &[&str], to: &str| {

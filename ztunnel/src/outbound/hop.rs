@@ -271,7 +271,9 @@ impl Hop {
             source: caller.source.identity.clone(),
             destination: Arc::clone(expected),
             address: self.to,
-            source_ip: caller.peer.ip(),
+            source_ip: caller
+                .stated_source()
+                .map_or(std::net::Ipv4Addr::UNSPECIFIED.into(), |source| source.ip()),
         };
         let request = self.request(authority, caller);
         let opened = match expected_behind {
@@ -301,7 +303,7 @@ impl Hop {
             authority: authority.clone(),
             baggage: Some(baggage(caller.source)),
             forwarded: Some(Forwarded {
-                source: Some(caller.peer),
+                source: caller.stated_source(),
                 host: host.map(|service| service.hostname.to_string()),
             }),
             traceparent: Some(TraceParent::new(caller.trace, rand::random())),

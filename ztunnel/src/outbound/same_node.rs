@@ -62,6 +62,8 @@ pub(super) fn shortcut(caller: &Caller<'_>, route: &Route) -> Option<Shortcut> {
     let (shared, source) = (&caller.pod.shared, caller.source);
     let allowed = &shared.settings.same_node;
     if !allowed.allows(&source.namespace, &workload.namespace)
+        // The destination would authorize by a source that the control plane has not confirmed.
+        || !source.addresses.contains(&caller.peer.ip())
         || !workload.addresses.contains(&to.ip())
         || !expected.contains(&workload.identity)
     {

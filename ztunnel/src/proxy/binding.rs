@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,6 +86,16 @@ impl PodProxy {
     /// The workload that this pod is, provided that `address` is its own: a connection uses its identity there.
     pub async fn workload_at(&self, address: IpAddr) -> Result<Arc<Workload>, Failure> {
         self.wait(|handed, store| handed.workload_at(store, address))
+            .await
+    }
+
+    /// The workload that this pod is, for an outbound connection.
+    pub async fn workload_from(
+        &self,
+        source: IpAddr,
+        destination: SocketAddr,
+    ) -> Result<Arc<Workload>, Failure> {
+        self.wait(|handed, store| handed.workload_from(store, source, destination))
             .await
     }
 

@@ -610,6 +610,16 @@ pub(crate) fn server_of(pod_uid: &str) -> Address {
     changed_server(|workload| workload.pod_uid = pod_uid.into())
 }
 
+/// The client's pod before the kubelet has reported its address.
+pub(crate) fn client_without_address() -> Address {
+    let mut client = addresses(vec![]).remove(0);
+    if let Some(address::Type::Workload(workload)) = &mut client.r#type {
+        workload.addresses.clear();
+        workload.pod_uid = "uid-client".into();
+    }
+    client
+}
+
 fn changed_server(change: impl FnOnce(&mut Workload)) -> Address {
     let mut server = addresses(vec![]).remove(1);
     if let Some(address::Type::Workload(workload)) = &mut server.r#type {

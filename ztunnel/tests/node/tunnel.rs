@@ -7,8 +7,8 @@ use std::net::{Shutdown, SocketAddr};
 use proto::zds::{SnapshotSent, workload_request};
 
 use crate::harness::{
-    ATTEMPTS, CLIENT, Node, SERVER, SERVICE, SHORT_WORKLOAD_WAIT, UNKNOWN, echoes, is_refused,
-    is_reset, server_of,
+    ATTEMPTS, CLIENT, Node, SERVER, SERVICE, SHORT_WORKLOAD_WAIT, UNKNOWN, client_without_address,
+    echoes, is_refused, is_reset, server_of,
 };
 
 const CLIENT_ID: &str = "spiffe://cluster.local/ns/default/sa/client";
@@ -165,23 +165,44 @@ async fn many_connections_and_much_data_arrive_unharmed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_is_not_the_pods_own_cannot_speak_for_it() {
-    let (node, _agent) = Node::start_with_settings(&SHORT_WORKLOAD_WAIT).await;
-    for _ in 0..ATTEMPTS {
-        assert!(is_refused(node.connect_from(UNKNOWN, SERVICE)));
-    }
-    node.logged(&[
-        "connection failed",
-        "10.99.0.8 does not belong to workload default/client",
-    ])
+async fn a_pods_second_address_uses_its_identity() {
+    let (node, _agent) = Node::start(vec![]).await;
+    echoes(&mut node.connect_from(UNKNOWN, SERVICE).unwrap(), b"hello").unwrap();
+    let source = format!("src.identity=\"{CLIENT_ID}\"");
+    node.logged(&["src.addr=10.99.0.8:", &source]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_opens_connections_before_its_address_is_reported() {
+    let (node, _agent) = Node::start(vec![]).await;
+    node.plane.push_address(client_without_address()).await;
+    node.eventually("the workload has no address", |node| {
+        let dump = node.get(15000, "/config_dump");
+        let dump: serde_json::Value =
+            serde_json::from_str(dump.split_once("\r\n\r\n").unwrap().1).unwrap();
+        let mut workloads = dump["workloads"].as_array().unwrap().iter();
+        workloads.any(|workload| workload["podUid"] == "uid-client")
+    })
     .await;
+    echoes(&mut node.connect().unwrap(), b"hello").unwrap();
+    let source = format!("src.identity=\"{CLIENT_ID}\"");
+    node.logged(&["direction=\"inbound\"", &source]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_outside_the_pod_cannot_use_its_outbound_port() {
+    let (node, _agent) = Node::start(vec![]).await;
+    for _ in 0..ATTEMPTS {
+        let connect = || std::net::TcpStream::connect((CLIENT, 15001));
+        assert!(is_refused(node.server.enter(connect).unwrap()));
+    }
+    let reason =
+        format!("{SERVER} is not configured in the network namespace of pod default/client");
+    node.logged(&["connection failed", &reason]).await;
     let labels = ["response_flags=\"WRONG_POD\""];
     node.until_counted("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
         .await;
-    assert!(
-        node.get(15000, "/config_dump")
-            .contains("10.99.0.8 does not belong to workload default/client")
-    );
+    assert!(node.get(15000, "/config_dump").contains(&reason));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -270,4 +291,28 @@ async fn a_connection_that_would_come_back_to_the_proxy_is_refused() {
     })
     .await;
     assert!(node.is_running());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_the_pqc_policy_pods_connect_and_a_classical_key_exchange_is_refused() {
+    use rustls::ContentType::{Alert, Handshake};
+    for (policy, first_record) in [("", Handshake), ("pqc", Alert)] {
+        let (node, _agent) = Node::start_with_settings(&[("COMPLIANCE_POLICY", policy)]).await;
+        echoes(&mut node.connect().unwrap(), b"hello").unwrap();
+
+        let mut classical = (*identity::tls::provider()).clone();
+        classical.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::X25519];
+        let mut config = rustls::ClientConfig::builder_with_provider(classical.into())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .with_root_certificates(rustls::RootCertStore::empty())
+            .with_no_client_auth();
+        config.alpn_protocols = vec![identity::tls::ALPN_H2.to_vec()];
+        let client = rustls::ClientConnection::new(config.into(), identity::tls::server_name());
+        let mut socket = node.connect_plainly((SERVER, 15008).into()).unwrap();
+        client.unwrap().write_tls(&mut socket).unwrap();
+        let mut content_type = [0];
+        socket.read_exact(&mut content_type).unwrap();
+        assert_eq!(content_type, [u8::from(first_record)], "{policy:?}");
+    }
 }
