@@ -17,6 +17,8 @@ pub struct Pod {
     pub labels: Arc<Labels>,
     /// Its addresses; none while it has none, or when one of them, or its service account, can't be read.
     pub addresses: Vec<IpAddr>,
+    /// It is captured, and the kubelet has not reported its addresses yet, as during a `postStart` hook.
+    pub awaits_addresses: bool,
     /// The node it was scheduled to, or empty.
     pub node: Arc<str>,
     /// The service account that it runs as.
@@ -113,12 +115,15 @@ pub fn read(pod: &core::Pod) -> Read<Pod> {
         "the pod",
         &mut problems,
     );
+    let addresses = status
+        .filter(|_| known)
+        .map(|s| addresses(s, &mut problems))
+        .unwrap_or_default();
+    let tunnel = tunnel(&labels, meta);
     let facts = Pod {
         uid: meta.uid.clone().unwrap_or_default(),
-        addresses: status
-            .filter(|_| known)
-            .map(|s| addresses(s, &mut problems))
-            .unwrap_or_default(),
+        awaits_addresses: addresses.is_empty() && problems.is_empty() && tunnel == Tunnel::Captured,
+        addresses,
         node: spec
             .and_then(|s| s.node_name.as_deref())
             .unwrap_or_default()
@@ -131,7 +136,7 @@ pub fn read(pod: &core::Pod) -> Read<Pod> {
         } else {
             PodNetwork::Own
         },
-        tunnel: tunnel(&labels, meta),
+        tunnel,
         bypass: Bypass::read(meta),
         named_ports: spec.map(named_ports).unwrap_or_default().into(),
         workload_name: workload_name(pod, &labels).into(),

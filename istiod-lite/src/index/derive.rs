@@ -8,6 +8,7 @@ use proto::{security, workload as wire};
 mod backend_tls;
 mod bind;
 mod bypass;
+mod callers;
 mod entries;
 mod foreign;
 mod routes;
@@ -63,7 +64,7 @@ impl Index {
     fn derive_pod(&self, name: &NamespacedName) -> Option<Derived> {
         let here = self.world.inhabitants(&name.namespace)?;
         let pod = here.pods.get(&name.name)?;
-        if pod.life == Life::Ended || pod.addresses.is_empty() {
+        if pod.life == Life::Ended || (pod.addresses.is_empty() && !pod.awaits_addresses) {
             return None;
         }
         let mut gateways = Vec::new();
@@ -100,6 +101,8 @@ impl Index {
         });
         let entries = self.entries_selecting(&name.namespace, here, &pod.labels);
         let entries = entries.map(|(key, entry)| (key, ports::entry_at_pod(entry, pod)));
+        // Without an address it can only be a client.
+        let services = services.chain(entries).filter(|_| !pod.awaits_addresses);
         let message = workload::pod(
             &self.mesh,
             workload::PodInput {
@@ -108,7 +111,7 @@ impl Index {
                 network: self.network(),
                 locality: self.world.nodes.get(&*pod.node),
                 // A Kubernetes service never shares its name with an entry's host here.
-                services: services.chain(entries).collect(),
+                services: services.collect(),
                 policies,
                 waypoint,
                 application_tunnel: own_gateway.and_then(|known| known.binding()),
@@ -190,16 +193,21 @@ impl Index {
             (
                 ResourceType::Authorization,
                 name.to_string(),
-                authorization.encode_to_vec().into(),
+                self.for_ztunnels(authorization).encode_to_vec().into(),
             )
         });
+        let by_caller = self.caller_dependent.get(name);
         Some(Derived {
             resources: resources.collect(),
             conditions: status::ztunnel_accepted(&policy.acceptance)
                 .into_iter()
                 .chain(at_waypoints)
                 .map(|one| status::policies::unless_invalid(one, policy.invalid.as_deref()))
+                .chain(by_caller.cloned().map(status::policies::ztunnels_differ))
                 .collect(),
+            problems: Vec::from_iter(
+                by_caller.map(|message| crate::facts::Problem::new("spec.rules", message)),
+            ),
             gateways,
             ..Derived::default()
         })
