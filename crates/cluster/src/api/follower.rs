@@ -54,6 +54,8 @@ pub(crate) struct Follower {
     told: Option<String>,
     /// The server is able to stream a list.
     streams: bool,
+    /// The last streamed list failed, so plain lists are used until one succeeds.
+    stream_failed: bool,
     page: usize,
     /// Anything has been told completely.
     heard_of: bool,
@@ -94,6 +96,7 @@ impl Follower {
             group_version: None,
             told: None,
             streams: true,
+            stream_failed: false,
             page: PAGE,
             heard_of: false,
             failing: None,
@@ -132,11 +135,18 @@ impl Follower {
                 let url = self.follow.watch(version, Since::Version(told));
                 self.watch(&url, Phase::Watching).await
             }
-            None if self.streams => {
+            None if self.streams && !self.stream_failed => {
                 let url = self.follow.watch(version, Since::Everything);
-                self.watch(&url, Phase::Listing).await
+                let result = self.watch(&url, Phase::Listing).await;
+                // For any reason, as in client-go: over an old etcd, a server answers 500 and serves plain lists well.
+                self.stream_failed = result.is_err() && self.told.is_none();
+                result
             }
-            None => self.list(version).await,
+            None => {
+                self.list(version).await?;
+                self.stream_failed = false;
+                Ok(())
+            }
         }
     }
 

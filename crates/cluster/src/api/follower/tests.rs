@@ -8,10 +8,11 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 
 use super::*;
 use crate::api::{Api, Connection};
-use crate::source::{Batch, Event};
+use crate::source::{Batch, Event, Source};
 
 /// What one request is answered with, and whether the answer ends there.
 struct Answer {
@@ -83,6 +84,50 @@ fn said(batch: &Batch) -> BTreeSet<String> {
     batch.events.iter().map(event).collect()
 }
 
+/// Follows pods on a scripted server. Also returns the requests that the server got, and its task.
+async fn follow(answers: Vec<Answer>) -> (Source, Arc<Mutex<Vec<String>>>, JoinHandle<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let server = format!("http://{}", listener.local_addr().unwrap());
+    let asked = Arc::new(Mutex::new(Vec::new()));
+    let serving = tokio::spawn(serve(listener, answers, asked.clone()));
+
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("kubeconfig");
+    let file = json!({
+        "apiVersion": "v1", "kind": "Config", "current-context": "test",
+        "clusters": [{"name": "test", "cluster": {"server": server}}],
+        "users": [{"name": "test", "user": {}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+    });
+    std::fs::write(&path, file.to_string()).unwrap();
+    let connection = Connection::kubeconfig(&path).await.unwrap();
+    let source = Api::open(&connection, [Follow::all(Kind::Pod)]).unwrap();
+
+    (source, asked, serving)
+}
+
+#[tokio::test]
+async fn any_failure_of_a_streamed_list_is_followed_by_a_plain_list() {
+    let refused = |code: u32| {
+        let mut line = expired();
+        line["object"]["code"] = code.into();
+        vec![line]
+    };
+    let cut_off = vec![pod("ADDED", "gone", 3)];
+    for lines in [refused(500), refused(403), refused(429), cut_off] {
+        let list =
+            json!({"metadata": {"resourceVersion": "7"}, "items": [pod("", "a", 7)["object"]]});
+        let answers = [lines, vec![list]].map(|lines| Answer { lines, ends: true });
+        let (mut source, asked, serving) = follow(answers.into()).await;
+        let batch = tokio::time::timeout(Duration::from_secs(60), source.next()).await;
+        assert_eq!(said(&batch.expect("a batch")), ["+a".to_owned()].into());
+        let asked = asked.lock().unwrap().clone();
+        assert!(asked[0].contains("sendInitialEvents=true"), "{asked:?}");
+        assert!(asked[1].contains("limit="), "{asked:?}");
+        serving.abort();
+    }
+}
+
 #[tokio::test]
 async fn a_gap_in_bookmarks_costs_a_listing_at_most_and_takes_nothing_back() {
     let ends = |lines: Vec<Value>| Answer { lines, ends: true };
@@ -108,22 +153,7 @@ async fn a_gap_in_bookmarks_costs_a_listing_at_most_and_takes_nothing_back() {
             ends: false,
         },
     ];
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let server = format!("http://{}", listener.local_addr().unwrap());
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let serving = tokio::spawn(serve(listener, answers, asked.clone()));
-
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("kubeconfig");
-    let file = json!({
-        "apiVersion": "v1", "kind": "Config", "current-context": "test",
-        "clusters": [{"name": "test", "cluster": {"server": server}}],
-        "users": [{"name": "test", "user": {}}],
-        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-    });
-    std::fs::write(&path, file.to_string()).unwrap();
-    let connection = Connection::kubeconfig(&path).await.unwrap();
-    let mut source = Api::open(&connection, [Follow::all(Kind::Pod)]).unwrap();
+    let (mut source, asked, serving) = follow(answers).await;
 
     let mut batches: Vec<Vec<String>> = Vec::new();
     while !batches.concat().contains(&"+c 91".to_owned()) {
