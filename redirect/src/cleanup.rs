@@ -4,9 +4,8 @@
 //! A mesh pod loses our rules only if Istio's are in force in it. If one pod keeps them, so does the node. The command
 //! can be repeated.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use capture::Netns;
@@ -16,7 +15,7 @@ use clap::Parser;
 use crate::agent::host_path;
 use crate::agent_client::{AgentError, ask};
 use crate::istio_rules::{HOST_CHAINS, IstioRules, POD_CHAINS};
-use crate::memory::Memory;
+use crate::memory::{Memory, Sandbox};
 use crate::plan::{self, POD_TABLES, TAG_TABLE};
 use crate::rules::Family;
 use crate::{install, nftables, plugin_api, probes, processes, program};
@@ -70,7 +69,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
         "the node has no iptables rules of Istio: the nftables tables stay for its native mode"
             .to_owned()
     } else {
-        let cleaned = clean_pods(pods(arguments, &memory, &host)?)?;
+        let cleaned = clean_pods(pods(&arguments.host_root, &memory)?)?;
         program::remove_host(&host).context("the node's rules")?;
         format!("removed the rules of {cleaned} pods and of the node")
     };
@@ -82,32 +81,25 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
     Ok(summary)
 }
 
-/// The network namespaces of the node's pods, with a name for messages.
-fn pods(
-    arguments: &Arguments,
-    memory: &Memory,
-    host: &Netns,
-) -> anyhow::Result<Vec<(String, Netns)>> {
-    let mut pods = BTreeMap::new();
-    let key = |netns: &Netns| (netns.id().dev, netns.id().ino);
-    let proc = host_path(&arguments.host_root, "/proc".as_ref());
-    let found = processes::of_pods(&proc, |_| true).with_context(|| proc.display().to_string())?;
-    for (uid, candidates) in found {
-        for candidate in candidates {
-            pods.insert(key(&candidate.netns), (uid.clone(), candidate.netns));
-        }
+/// The network namespaces of the pods that the agent has recorded and that still run, with a name for messages. The agent
+/// records a pod before it applies any rule.
+fn pods(host_root: &Path, memory: &Memory) -> anyhow::Result<Vec<(String, Netns)>> {
+    let (sandboxes, broken) = memory.load()?;
+    if let Some(error) = broken.into_iter().next() {
+        bail!("the record of a pod is unreadable; restart that pod and delete the file: {error}");
     }
-    for sandbox in memory.load()?.0.into_values() {
-        // A pod that has ended has no namespace any more.
-        if let Ok(netns) = Netns::open(host_path(&arguments.host_root, &sandbox.netns))
-            && netns.id() == sandbox.netns_id()
-        {
-            let name = format!("{}/{}", sandbox.namespace, sandbox.name);
-            pods.insert(key(&netns), (name, netns));
-        }
-    }
-    pods.remove(&key(host));
-    Ok(pods.into_values().collect())
+    // A recorded path may lead through a process that has ended.
+    let proc = host_path(host_root, "/proc".as_ref());
+    let uids = sandboxes.keys().cloned().collect();
+    let mut found = processes::of_pods(&proc, &uids).with_context(|| proc.display().to_string())?;
+    let open = |sandbox: Sandbox| {
+        let recorded = Netns::open(host_path(host_root, &sandbox.netns)).ok();
+        let others = found.remove(&sandbox.uid).into_iter().flatten();
+        let mut candidates = recorded.into_iter().chain(others.map(|other| other.netns));
+        let netns = candidates.find(|netns| netns.id() == sandbox.netns_id())?;
+        Some((format!("{}/{}", sandbox.namespace, sandbox.name), netns))
+    };
+    Ok(sandboxes.into_values().filter_map(open).collect())
 }
 
 /// Returns how many pods had rules of ours.

@@ -6,7 +6,7 @@
 //! the pod's UID, and which no process of a pod can leave. Whether such a namespace is the pod's is for
 //! [`crate::pairing`] to say: a container may make others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -22,13 +22,13 @@ pub struct Candidate {
     started: u64,
 }
 
-/// The namespaces of the processes of the pods with the wanted UIDs, each once. Processes that end meanwhile are left out.
+/// The namespaces of the processes of these pods, each once. Processes that end meanwhile are left out.
 ///
 /// # Errors
 /// The list of processes can't be read.
 pub fn of_pods(
     proc: &Path,
-    wanted: impl Fn(&str) -> bool,
+    uids: &BTreeSet<String>,
 ) -> io::Result<BTreeMap<String, Vec<Candidate>>> {
     let mut found: BTreeMap<String, Vec<Candidate>> = BTreeMap::new();
     for entry in std::fs::read_dir(proc)? {
@@ -41,7 +41,7 @@ pub fn of_pods(
         let Ok(cgroup) = std::fs::read_to_string(folder.join("cgroup")) else {
             continue;
         };
-        let Some(uid) = pod_uid(&cgroup).filter(|uid| wanted(uid)) else {
+        let Some(uid) = pod_uid(&cgroup).filter(|uid| uids.contains(uid)) else {
             continue;
         };
         if let Some(candidate) = candidate(&folder) {
@@ -176,7 +176,7 @@ mod tests {
         make("21", &format!("0::/kubepods/pod{UID}/b\n"), 5);
         make("22", "0::/kubepods/podother/a\n", 1);
         make("self", &format!("0::/kubepods/pod{UID}/b\n"), 1);
-        let found = of_pods(folder.path(), |uid| uid == UID).unwrap();
+        let found = of_pods(folder.path(), &[UID.to_owned()].into()).unwrap();
         assert_eq!(found.keys().collect::<Vec<_>>(), [UID]);
         let [only] = &found[UID][..] else {
             panic!("{found:?}")

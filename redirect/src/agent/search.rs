@@ -44,14 +44,13 @@ impl Agent {
             .flat_map(Pod::uids)
             .map(str::to_owned)
             .collect();
-        let mut found =
-            match blocking(move || processes::of_pods(&proc, |uid| uids.contains(uid))).await {
-                Ok(found) => found,
-                Err(error) => {
-                    warn!(%error, "the node's processes can't be read");
-                    BTreeMap::new()
-                }
-            };
+        let mut found = match blocking(move || processes::of_pods(&proc, &uids)).await {
+            Ok(found) => found,
+            Err(error) => {
+                warn!(%error, "the node's processes can't be read");
+                BTreeMap::new()
+            }
+        };
         let mut missed = BTreeSet::new();
         for pod in unplaced {
             let candidates = pod.uids().find_map(|uid| found.remove(uid));

@@ -249,10 +249,14 @@ fn cleanup_removes_our_rules_once_istio_captures_every_family() {
     for backend in BACKENDS {
         let lab = stopped_agent();
         install_istio_on_host(&lab.pair.node, backend);
+        // Nodes in containers can see each other's processes.
+        let of_another_node = Pair::new().pod;
+        program::apply(&of_another_node, &plan()).unwrap();
+        lab.show_process(30, "u2", 5, &of_another_node);
         under_traffic(&lab.pair, || {
             for family in FAMILIES {
                 let kept = cleanup(&lab).unwrap_err();
-                assert!(kept.contains("pod u1 keeps its rules"), "{kept}");
+                assert!(kept.contains("pod shop/web keeps its rules"), "{kept}");
                 assert!(lab.rules() && has_host_table(&lab));
                 restore_family(&lab.pair.pod, backend, family, POD_RULES);
             }
