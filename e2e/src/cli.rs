@@ -334,6 +334,9 @@ fn enter_lab(options: &LabOptions) -> Result<ExitCode> {
         if options.api_server {
             command.arg("--api-server");
         }
+        if let Some(folder) = &options.runtime {
+            command.arg("--runtime").arg(folder);
+        }
         namespaces::run_through(command)
     });
     if let Err(error) = &outcome {

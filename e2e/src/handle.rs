@@ -13,7 +13,7 @@ mod process;
 mod sniffing;
 
 use std::io::{BufRead as _, BufReader};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -73,6 +73,20 @@ impl Lab {
     pub fn start(
         environment: &Environment,
         start: &Start,
+        watch: impl FnMut(&str),
+    ) -> Result<Self> {
+        Self::start_with(environment, start, None, watch)
+    }
+
+    /// Starts a lab with an empty cluster: see [`crate::lab::LabOptions::runtime`].
+    pub fn start_empty(environment: &Environment, start: &Start, runtime: &Path) -> Result<Self> {
+        Self::start_with(environment, start, Some(runtime), |_progress| {})
+    }
+
+    fn start_with(
+        environment: &Environment,
+        start: &Start,
+        runtime: Option<&Path>,
         mut watch: impl FnMut(&str),
     ) -> Result<Self> {
         let state = StateDir::of_lab(&environment.state_root()?, &start.name)?;
@@ -81,6 +95,7 @@ impl Lab {
         let programs = Programs {
             executable: start.executable.clone(),
             bin_dir: start.bin_dir.clone(),
+            runtime: runtime.map(Path::to_owned),
         };
         for program in crate::binaries::PROGRAMS {
             programs.of_mesh(program)?;
@@ -96,6 +111,9 @@ impl Lab {
             .args(["--disks", start.disks.name()]);
         if let Some(folder) = &start.manifests {
             command.arg("--manifests").arg(folder);
+        }
+        if let Some(folder) = runtime {
+            command.arg("--runtime").arg(folder);
         }
         if start.keep {
             command.arg("--keep");

@@ -67,6 +67,18 @@ pub struct LabOptions {
     /// Keep its objects in an API server
     #[arg(long)]
     pub api_server: bool,
+    /// Start with an empty cluster. The programs `container` and `cni` in this folder run the mesh that is installed later
+    #[arg(long, requires = "api_server")]
+    pub runtime: Option<PathBuf>,
+}
+
+/// Where a lab's mesh comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mesh {
+    /// The lab starts Culvert and the sample applications.
+    BuiltIn,
+    /// The lab starts only nodes and namespaces.
+    InstalledLater,
 }
 
 /// What the lab process tells whoever started it.
@@ -178,8 +190,12 @@ async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> 
 
     let issuer = Rc::new(TokenIssuer::generate()?);
     let layout = options.layout;
+    let mesh = match options.runtime {
+        Some(_) => Mesh::InstalledLater,
+        None => Mesh::BuiltIn,
+    };
     let server = match options.api_server {
-        true => Some(ApiServer::start(state).await?),
+        true => Some(ApiServer::start(state, mesh).await?),
         false => None,
     };
     let mut clusters = Vec::new();
@@ -190,7 +206,7 @@ async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> 
             None => Objects::of_folder(&state, issuer.clone())?,
         };
         write_json(&state.jwks(), &issuer.jwks()?)?;
-        apply_built_in(&objects, *cluster, layout).await?;
+        apply_built_in(&objects, *cluster, layout, mesh).await?;
         if let Some(folder) = &options.manifests {
             apply_folder(&objects, folder).await?;
         }
@@ -203,10 +219,11 @@ async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> 
     let programs = Rc::new(Programs {
         executable: record.executable.clone(),
         bin_dir: record.bin_dir.clone(),
+        runtime: options.runtime.clone(),
     });
     let resolver = Resolver::start(state, programs.clone());
     let mut control_planes = Vec::new();
-    for (state, _) in &clusters {
+    for (state, _) in clusters.iter().filter(|_| mesh == Mesh::BuiltIn) {
         let cluster = state.cluster();
         if cluster != Cluster::First {
             share_root(state)?;
@@ -263,8 +280,16 @@ async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> 
 }
 
 /// What a cluster starts with: of the built-in manifests what runs on its nodes, and what its network needs.
-async fn apply_built_in(objects: &Objects, cluster: Cluster, layout: Layout) -> Result<()> {
+async fn apply_built_in(
+    objects: &Objects,
+    cluster: Cluster,
+    layout: Layout,
+    mesh: Mesh,
+) -> Result<()> {
     for (name, text) in manifests::BUILT_IN {
+        if mesh == Mesh::InstalledLater && name != "cluster.yaml" {
+            continue;
+        }
         let text = manifests::on_nodes(text, layout.nodes(cluster))
             .with_context(|| format!("built-in {name}"))?;
         objects

@@ -374,6 +374,7 @@ pub struct ContainerRecord {
 pub enum Phase {
     Pending,
     Running,
+    Succeeded,
     Failed,
 }
 

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::environment::private_directory;
 use crate::kubernetes::{API_SERVER, Admin, Cluster, Terms, TokenRequest};
 use crate::lab::objects::{self, Objects};
-use crate::lab::progress;
+use crate::lab::{Mesh, progress};
 use crate::state::{StateDir, write_atomically, write_json};
 use crate::tokens::ISSUER;
 use crate::topology::{API_SERVER_PORT, SYSTEM_NAMESPACE, api_server};
@@ -45,7 +45,7 @@ pub struct ApiServer {
 
 impl ApiServer {
     /// Returns once it is ready and knows all kinds and rights that the mesh needs.
-    pub async fn start(state: &StateDir) -> Result<Self> {
+    pub async fn start(state: &StateDir, mesh: Mesh) -> Result<Self> {
         let folder = state.kubernetes();
         private_directory(&folder)?;
         let terms = Terms {
@@ -56,13 +56,15 @@ impl ApiServer {
         let mut cluster = Cluster::start_at(&folder, terms).await?;
         note_pid(state, &cluster);
         let admin = Admin::named("e2e", &state.kubeconfig()).await?;
-        deploy(&admin).await?;
+        if mesh == Mesh::BuiltIn {
+            deploy(&admin).await?;
+            renew_token(&admin, state).await?;
+        }
         // After the kinds, which they would else find much later.
         cluster.start_controllers()?;
         let kubeconfig = cluster.kubeconfig_by_token(&PathBuf::new());
-        renew_token(&admin, state).await?;
         let stop = CancellationToken::new();
-        let keeper = keep(cluster, state.clone(), admin.clone(), stop.clone());
+        let keeper = keep(cluster, state.clone(), admin.clone(), mesh, stop.clone());
         Ok(Self {
             state: state.clone(),
             admin,
@@ -125,7 +127,13 @@ async fn deploy(admin: &Admin) -> Result<()> {
     Ok(())
 }
 
-async fn keep(mut cluster: Cluster, state: StateDir, admin: Admin, stop: CancellationToken) {
+async fn keep(
+    mut cluster: Cluster,
+    state: StateDir,
+    admin: Admin,
+    mesh: Mesh,
+    stop: CancellationToken,
+) {
     let held_down = state.held_down(API_SERVER);
     let mut due = Instant::now() + TOKEN_LIFETIME / 2;
     loop {
@@ -137,7 +145,7 @@ async fn keep(mut cluster: Cluster, state: StateDir, admin: Admin, stop: Cancell
             continue;
         }
         let kept = match cluster.is_running() {
-            Ok(true) if Instant::now() < due => continue,
+            Ok(true) if mesh == Mesh::InstalledLater || Instant::now() < due => continue,
             Ok(true) => {
                 let renewed = renew_token(&admin, &state).await;
                 due = Instant::now() + renewed.as_ref().map_or(RETRY, |()| TOKEN_LIFETIME / 2);

@@ -2,7 +2,7 @@
 //! A cgroup for each pod, named as the kubelet names it, so that the node agent can tell whose a process is.
 //!
 //! ```text
-//!  <cgroup file system>/culvert-<number>/kubepods/pod<uid>     every process of the pod
+//!  <cgroup file system>/culvert-<number>/kubepods/pod<uid>/c0ffee     every process of the pod
 //! ```
 //! Nothing is limited by it. Where this user may make no cgroups, as in most user namespaces, a lab goes without: then an
 //! agent that has lost its memory finds no pod.
@@ -12,6 +12,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 use crate::lab::progress;
+
+/// Stands for a container's ID. Istio's node agent finds a process only below the cgroup of its pod.
+const CONTAINER: &str = "c0ffee";
 
 /// The cgroups of one lab, gone with it.
 #[derive(Debug)]
@@ -50,7 +53,7 @@ impl Cgroups {
 
     /// The cgroup of a pod, made if need be.
     pub fn of_pod(&self, uid: &str) -> Option<PathBuf> {
-        let path = self.root.as_ref()?.join(format!("pod{uid}"));
+        let path = self.root.as_ref()?.join(format!("pod{uid}/{CONTAINER}"));
         match std::fs::create_dir_all(&path) {
             Ok(()) => Some(path),
             Err(error) => {
@@ -64,7 +67,7 @@ impl Cgroups {
     pub fn remove(&self, uid: &str) {
         if let Some(root) = &self.root {
             // What still ends in it keeps it; then it goes with the lab.
-            let _kept = std::fs::remove_dir(root.join(format!("pod{uid}")));
+            remove_pod(&root.join(format!("pod{uid}")));
         }
     }
 }
@@ -73,13 +76,18 @@ impl Drop for Cgroups {
     fn drop(&mut self) {
         let Some(root) = &self.root else { return };
         for entry in std::fs::read_dir(root).into_iter().flatten().flatten() {
-            let _kept = std::fs::remove_dir(entry.path());
+            remove_pod(&entry.path());
         }
         let _kept = std::fs::remove_dir(root);
         if let Some(lab) = root.parent() {
             let _kept = std::fs::remove_dir(lab);
         }
     }
+}
+
+fn remove_pod(cgroup: &Path) {
+    let _kept = std::fs::remove_dir(cgroup.join(CONTAINER));
+    let _kept = std::fs::remove_dir(cgroup);
 }
 
 /// Puts the calling process into a cgroup.

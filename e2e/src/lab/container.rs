@@ -23,9 +23,19 @@ pub struct Programs {
     pub executable: PathBuf,
     /// The mesh's programs.
     pub bin_dir: PathBuf,
+    /// See [`super::LabOptions::runtime`].
+    pub runtime: Option<PathBuf>,
 }
 
 impl Programs {
+    /// The CNI plugin that follows the primary one.
+    pub fn chained_plugin(&self) -> Result<PathBuf> {
+        match &self.runtime {
+            Some(runtime) => Ok(runtime.join("cni")),
+            None => self.of_mesh("redirect-cni"),
+        }
+    }
+
     /// A program of the mesh.
     pub fn of_mesh(&self, name: &str) -> Result<PathBuf> {
         let path = self.bin_dir.join(name);
@@ -56,6 +66,23 @@ pub struct Process {
 pub type Variables = BTreeMap<String, String>;
 
 impl Process {
+    /// A container that the program `container` in the folder `runtime` sets up from the pod's manifest.
+    pub fn of_runtime(
+        runtime: &Path,
+        manifest: &Path,
+        container: &Container,
+        variables: &Variables,
+    ) -> Self {
+        Self {
+            program: runtime.join("container"),
+            arguments: vec![manifest.display().to_string(), container.name.clone()],
+            environment: variables.clone(),
+            grant: Grant::Everything,
+            resolv_conf: None,
+            cgroup: None,
+        }
+    }
+
     /// Reads a container's specification. `variables` are what the kubelet knows and the lab adds.
     pub fn of_container(
         pod: &Pod,

@@ -229,7 +229,7 @@ impl Shared {
         }
         let wanted = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
         if wanted.is_none_or(str::is_empty) && self.objects.are_served() {
-            tokio::task::spawn_local(self.clone().schedule(name));
+            tokio::task::spawn_local(self.clone().schedule(name, pod));
             return;
         }
         let Some(node) = wanted
@@ -303,9 +303,11 @@ impl Shared {
         }
     }
 
-    /// Puts a pod on the node with the fewest, for as long as that fails.
-    async fn schedule(self: Rc<Self>, name: PodName) {
+    /// Binds a DaemonSet's pod to its node, and any other to the node with the fewest. Retries until that works.
+    async fn schedule(self: Rc<Self>, name: PodName, pod: Arc<Pod>) {
         let mut pause = RETRY;
+        let whole = self.objects.whole(&pod, &name.key()).await;
+        let required = whole.ok().and_then(|pod| required_node(&pod));
         loop {
             let pods = |node: &Node| {
                 let workers = self.workers.borrow();
@@ -314,7 +316,8 @@ impl Shared {
                     .filter(|worker| worker.node == *node)
                     .count()
             };
-            let Some(node) = self.runtimes.keys().copied().min_by_key(pods) else {
+            let Some(node) = required.or_else(|| self.runtimes.keys().copied().min_by_key(pods))
+            else {
                 return;
             };
             let Err(error) = self.objects.bind(&name.key(), node).await else {
@@ -357,6 +360,27 @@ impl Shared {
             changed
         });
     }
+}
+
+/// The node that the DaemonSet controller names in a pod's affinity.
+fn required_node(pod: &Pod) -> Option<Node> {
+    let affinity = pod
+        .spec
+        .as_ref()?
+        .affinity
+        .as_ref()?
+        .node_affinity
+        .as_ref()?;
+    let required = affinity
+        .required_during_scheduling_ignored_during_execution
+        .as_ref()?;
+    let field = required
+        .node_selector_terms
+        .first()?
+        .match_fields
+        .as_ref()?
+        .first()?;
+    field.values.as_ref()?.first()?.parse().ok()
 }
 
 fn name_of(pod: &Pod) -> Option<PodName> {

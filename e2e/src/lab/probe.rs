@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use capture::Netns;
-use cluster::k8s_openapi::api::core::v1::Probe;
+use cluster::k8s_openapi::api::core::v1::Container;
 use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -22,6 +22,8 @@ pub const READY_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone)]
 pub enum Check {
     Http {
+        /// Instead of the pod's address.
+        host: Option<IpAddr>,
         port: u16,
         path: String,
     },
@@ -33,20 +35,30 @@ pub enum Check {
 }
 
 impl Check {
-    pub fn of_probe(probe: Option<&Probe>) -> Result<Self> {
-        let Some(probe) = probe else {
+    pub fn of_readiness(container: &Container) -> Result<Self> {
+        let Some(probe) = &container.readiness_probe else {
             return Ok(Self::Nothing);
         };
-        let number = |port: &IntOrString| match port {
-            IntOrString::Int(port) => {
-                u16::try_from(*port).context("readinessProbe: port out of range")
-            }
-            IntOrString::String(name) => {
-                anyhow::bail!("readinessProbe: port `{name}`: the lab wants a number")
-            }
+        let number = |port: &IntOrString| {
+            let number = match port {
+                IntOrString::Int(number) => *number,
+                IntOrString::String(name) => {
+                    let mut ports = container.ports.iter().flatten();
+                    let port = ports.find(|port| port.name.as_ref() == Some(name));
+                    port.with_context(|| format!("readinessProbe: no port is named `{name}`"))?
+                        .container_port
+                }
+            };
+            u16::try_from(number).context("readinessProbe: port out of range")
         };
         Ok(match (&probe.http_get, &probe.tcp_socket) {
             (Some(get), _) => Self::Http {
+                host: get
+                    .host
+                    .as_deref()
+                    .map(str::parse)
+                    .transpose()
+                    .context("readinessProbe: host is no IP address")?,
                 port: number(&get.port)?,
                 path: get.path.clone().unwrap_or_else(|| "/".into()),
             },
@@ -59,11 +71,11 @@ impl Check {
 
     /// Asks from inside the node's namespace; the answer says why if it is no.
     pub async fn ask(&self, node: &Netns, address: IpAddr, limit: Duration) -> Result<(), String> {
-        let port = match self {
+        let target = match self {
             Self::Nothing => return Ok(()),
-            Self::Http { port, .. } | Self::Tcp { port } => *port,
+            Self::Http { host, port, .. } => SocketAddr::new(host.unwrap_or(address), *port),
+            Self::Tcp { port } => SocketAddr::new(address, *port),
         };
-        let target = SocketAddr::new(address, port);
         let attempt = async {
             let stream = connect_from(node, target)
                 .await

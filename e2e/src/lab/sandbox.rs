@@ -272,7 +272,7 @@ impl Runtime {
 
     /// Runs a plugin as a runtime does: verb and pod in the environment, configuration on standard input.
     async fn call(&self, verb: &str, plugin: &Value, sandbox: &Sandbox) -> Result<Option<Value>> {
-        let program = self.programs.of_mesh("redirect-cni")?;
+        let program = self.programs.chained_plugin()?;
         let node = self.node_netns();
         let mut command = Command::from(Launch::command(
             &self.programs.executable,

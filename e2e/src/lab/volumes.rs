@@ -66,7 +66,9 @@ fn tokens(spec: &Spec, folder: PathBuf) -> impl Iterator<Item = Volume> {
 }
 
 fn config_map(spec: &Spec, folder: PathBuf) -> Option<Volume> {
-    let name = spec.config_map.as_ref()?.name.clone();
+    let source = spec.config_map.as_ref()?;
+    // An optional one stays empty.
+    let name = (source.optional != Some(true)).then(|| source.name.clone())?;
     Some(Volume::ConfigMap { folder, name })
 }
 

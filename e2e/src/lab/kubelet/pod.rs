@@ -27,7 +27,7 @@ use crate::lab::volumes::{Volume, volumes};
 use crate::manifests::now;
 use crate::state::{Phase, PodRecord, write_json};
 use crate::tokens::Named;
-use crate::topology::{CONTROL_PLANE_PORT, Node, Place, PodName};
+use crate::topology::{CONTROL_PLANE_PORT, Node, Place, PodName, SYSTEM_NAMESPACE};
 
 /// One pod from its first sandbox to its removal.
 pub(super) struct PodLife {
@@ -78,7 +78,7 @@ impl PodLife {
                 }
             }
             tokio::select! {
-                () = self.run(&ground, &mut containers) => {}
+                () = self.run(&ground, &pod, &mut containers) => {}
                 () = self.renew(&volumes) => {}
             }
         };
@@ -180,10 +180,19 @@ impl PodLife {
         let cgroup = self.shared.cgroups.of_pod(self.own_uid());
         let mut containers = Vec::new();
         for container in &spec.containers {
+            let programs = &self.shared.programs;
+            let process = match &programs.runtime {
+                Some(runtime) if self.name.namespace == SYSTEM_NAMESPACE => {
+                    let manifest = self.folder().join("pod.json");
+                    write_json(&manifest, pod)?;
+                    Process::of_runtime(runtime, &manifest, container, &variables)
+                }
+                _ => Process::of_container(pod, container, programs, &variables)?,
+            };
             let process = Process {
                 resolv_conf: resolv_conf.clone(),
                 cgroup: cgroup.clone(),
-                ..Process::of_container(pod, container, &self.shared.programs, &variables)?
+                ..process
             };
             let log = if spec.containers.len() == 1 {
                 self.name.slug()
@@ -193,7 +202,7 @@ impl PodLife {
             containers.push(Running {
                 name: container.name.clone(),
                 process,
-                check: Check::of_probe(container.readiness_probe.as_ref())?,
+                check: Check::of_readiness(container)?,
                 log: self.shared.state.log(&log),
                 held_down: self.shared.state.held_down(&self.name.slug()),
                 upgrade_order: self.shared.state.upgrade_order(&self.name.slug()),
@@ -206,6 +215,7 @@ impl PodLife {
                     delay: FIRST_BACKOFF,
                 },
                 ready: false,
+                succeeded: false,
             });
         }
         Ok(containers)
@@ -300,7 +310,11 @@ impl PodLife {
     }
 
     /// Keeps the containers running and says whether they are ready.
-    async fn run(&self, ground: &Ground, containers: &mut [Running]) {
+    async fn run(&self, ground: &Ground, pod: &Pod, containers: &mut [Running]) {
+        let policy = pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.restart_policy.as_deref());
         let node = &self.shared.namespaces[&self.node];
         let address = match ground {
             Ground::Host => self.node.uplink().v4,
@@ -327,6 +341,12 @@ impl PodLife {
                 complaint = answer
                     .err()
                     .map(|why| format!("container {}: {why}", container.name));
+            }
+            if policy == Some("OnFailure") && containers.iter().all(|container| container.succeeded)
+            {
+                self.report(Some(ground), containers, Phase::Succeeded, None)
+                    .await;
+                return std::future::pending().await;
             }
             let ready = containers.iter().all(|container| container.ready);
             // What could not be written, as on a full disk, is written again.

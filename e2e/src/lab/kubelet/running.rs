@@ -32,6 +32,8 @@ pub(super) struct Running {
     /// A container that ends at once is started again later and later.
     pub(super) start: Backoff,
     pub(super) ready: bool,
+    /// Its last run ended with status 0.
+    pub(super) succeeded: bool,
 }
 
 /// When to start next, and how long to wait after that.
@@ -63,6 +65,7 @@ impl Running {
                         self.log.display()
                     ));
                     self.restarts += 1;
+                    self.succeeded = status.success();
                 }
                 Err(error) => *complaint = Some(format!("container {}: {error}", self.name)),
             }
