@@ -14,17 +14,22 @@ use ops::{
 use serde_json::{Value, json as object};
 
 use crate::{
-    authority::Asked, catalogue::ResourceType, controller::State, describe,
-    xds_server::connections::Connections,
+    authority::Asked,
+    catalogue::ResourceType,
+    controller::State,
+    describe,
+    xds_server::{connections::Connections, istioctl, pilot_metrics},
 };
 
 /// The pages that tell nothing of the cluster.
 pub fn monitoring(state: &State, readiness: Readiness, metrics: Metrics) -> Routes {
     let ready = readiness.clone();
     let (index, catalogue) = (Arc::clone(&state.index), Arc::clone(&state.catalogue));
+    pilot_metrics::register(&metrics, Arc::clone(&catalogue));
     Routes::new()
         .readiness(readiness)
         .metrics(metrics)
+        .get("/version", |_| text(StatusCode::OK, istioctl::VERSION))
         .get("/ready", move |_| match ready.report() {
             Ok(body) => text(StatusCode::OK, body),
             Err(body) => text(StatusCode::SERVICE_UNAVAILABLE, body),
@@ -91,7 +96,7 @@ fn config_dump(state: &State, request: &AdminRequest) -> AdminResponse {
     json(&dump)
 }
 
-/// What can't be used as it is written: in files, and in objects.
+/// What can't be used as it is written: in files, and in objects. And clients that are not served.
 fn problems(state: &State) -> Value {
     let source: Vec<String> = state
         .source_problems
@@ -107,5 +112,6 @@ fn problems(state: &State) -> Value {
             .or_default()
             .push(problem.to_string());
     }
-    object!({ "source": source, "objects": objects })
+    let clients = state.connections.unserved.list();
+    object!({ "source": source, "objects": objects, "clients": clients })
 }

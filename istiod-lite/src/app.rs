@@ -127,6 +127,8 @@ pub async fn start(
         Arc::clone(&state.index),
         Arc::clone(&tokens),
         Arc::clone(&state.connections),
+        &config.replica,
+        &config.tokens.node_accounts,
         drain.clone(),
     );
     let connections = Arc::clone(&state.connections);

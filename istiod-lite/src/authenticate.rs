@@ -99,6 +99,23 @@ impl Tokens {
             Self::Server(reviewer) => Ok(reviewer.authenticate(token).await?),
         }
     }
+
+    /// The namespace of the token's service account. The token need not be bound to a pod, as istioctl's is not.
+    pub async fn namespace(
+        &self,
+        token: &str,
+        now: SystemTime,
+    ) -> Result<String, AuthenticationError> {
+        // The binding is checked last, so these errors mean that all else is valid.
+        match self.caller(token, now).await {
+            Ok(Caller { namespace, .. })
+            | Err(
+                AuthenticationError::Claims(ClaimsError::NotBound { namespace, .. })
+                | AuthenticationError::Review(ReviewError::NotBound { namespace, .. }),
+            ) => Ok(namespace),
+            Err(error) => Err(error),
+        }
+    }
 }
 
 /// Verifies service-account tokens by a set of keys.

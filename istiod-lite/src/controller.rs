@@ -43,6 +43,8 @@ const LATEST: Duration = Duration::from_millis(50);
 const FIRST_KEYS: Duration = Duration::from_secs(5);
 /// Conditions that could not be written, as on a full disk or while another replica leads, are looked at again this often.
 const TRY_AGAIN: Duration = Duration::from_secs(2);
+/// How often policies are checked for different decisions while an Istio ztunnel is connected.
+const MIXED_ZTUNNELS_CHECK: Duration = Duration::from_secs(2);
 
 /// What the control plane knows and says, shared by all its parts.
 #[derive(Debug, Clone)]
@@ -155,6 +157,9 @@ impl Controller {
         ready.ready();
         first.notify_one();
         let mut published = Instant::now();
+        let mut mixed_check = tokio::time::interval(MIXED_ZTUNNELS_CHECK);
+        mixed_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut mixed_checked = None;
         loop {
             let batch = tokio::select! {
                 batch = self.source.next() => batch,
@@ -174,6 +179,10 @@ impl Controller {
                     let changes = self.state.index.write().set_rejections(&rejections);
                     let problems = self.state.source_problems.read().clone();
                     self.publish(changes, problems);
+                    continue;
+                }
+                _ = mixed_check.tick() => {
+                    self.check_mixed_ztunnels(&mut mixed_checked);
                     continue;
                 }
                 () = drain.requested() => return,
@@ -221,6 +230,28 @@ impl Controller {
                 () = drain.requested() => return None,
             };
         }
+    }
+
+    /// Marks the policies that a connected Istio ztunnel decides differently. `checked` is the generation of the last
+    /// check that found such a ztunnel.
+    fn check_mixed_ztunnels(&mut self, checked: &mut Option<u64>) {
+        let generation = self.state.catalogue.read().generation();
+        let now = self
+            .state
+            .connections
+            .has_istio_ztunnel()
+            .then_some(generation);
+        if mem::replace(checked, now) == now {
+            return;
+        }
+        let policies = now.map(|_| self.state.index.read().caller_dependent_policies());
+        let changes = self
+            .state
+            .index
+            .write()
+            .set_caller_dependent(policies.unwrap_or_default());
+        let problems = self.state.source_problems.read().clone();
+        self.publish(changes, problems);
     }
 
     /// Says which keys are wanted now.

@@ -159,6 +159,8 @@ pub struct Index {
     dirty_hosts: BTreeSet<Arc<str>>,
     /// Why a proxy rejected what a subject came to.
     rejections: BTreeMap<Subject, String>,
+    /// Policies that the connected ztunnels decide differently, and why.
+    caller_dependent: BTreeMap<NamespacedName, String>,
     resources: HashMap<Subject, Vec<(Place, Version)>>,
     /// Which subjects looked at a Gateway, and the other way round.
     users: HashMap<NamespacedName, BTreeSet<Subject>>,
@@ -200,6 +202,7 @@ impl Index {
             dirty_parents: BTreeSet::new(),
             dirty_hosts: BTreeSet::new(),
             rejections: BTreeMap::new(),
+            caller_dependent: BTreeMap::new(),
             resources: HashMap::new(),
             users: HashMap::new(),
             looked_at: HashMap::new(),
@@ -233,6 +236,11 @@ impl Index {
         let always =
             [&startup.installation.namespace, &self.mesh.root_namespace].map(String::clone);
         self.discovery = (!selectors.is_empty()).then(|| Discovery::new(selectors.clone(), always));
+        // They hold until a configuration is valid as a whole.
+        self.world
+            .mesh_config
+            .discovery_selectors
+            .clone_from(selectors);
         Self { startup, ..self }
     }
 

@@ -11,7 +11,7 @@ use istiod_lite::{
 };
 use ops::{
     logging,
-    metrics::{Limits, Metrics},
+    metrics::{Exposition, Limits, Metrics},
     shutdown,
 };
 
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
 }
 
 fn run(config: Config) -> anyhow::Result<()> {
-    let metrics = Metrics::new(Limits::default());
+    let metrics = Metrics::exposed_as(Exposition::Prometheus, Limits::default());
     metrics.install().context("metrics")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()

@@ -54,7 +54,8 @@ const UNKNOWN_FIELDS: &str = "culvert.io/UnknownFields";
 const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 
 /// All the questions that we answer. What others say of an object is not ours to judge.
-const OURS: [&str; 8] = [
+const OURS: [&str; 9] = [
+    policies::ZTUNNELS_DIFFER,
     UNKNOWN_FIELDS,
     PROXY_REJECTED,
     ADDRESS_CONFLICT,

@@ -5,6 +5,7 @@
 pub mod authentication;
 pub mod backend_tls;
 pub mod bypass;
+pub mod callers;
 pub mod destination_rule;
 pub mod mesh_defaults;
 pub mod network_gateway;

@@ -7,11 +7,15 @@
 //! only: what changes meanwhile is merged into its next push.
 
 pub mod connections;
+pub mod istioctl;
 pub mod node;
+pub mod pilot_metrics;
 pub mod rejections;
 pub mod session;
+pub mod unserved;
 
 use std::{
+    fmt::Display,
     pin::Pin,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -30,16 +34,20 @@ use tokio::{
     time::Instant,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataMap};
 
 use self::{
-    connections::{Connection, Connections, MAX_STREAMS_PER_POD, Slot},
+    connections::{Connection, Connections, MAX_STREAMS_PER_POD, Role, Slot},
+    istioctl::Scope,
     node::{Node, NotOfGateway},
+    pilot_metrics::count,
     rejections::Rejections,
     session::{Heard, Push, Session},
 };
 use crate::{
-    authenticate::{Caller, OPAQUE_REFUSAL, REVIEW_OUTAGE, Tokens},
+    authenticate::{
+        AuthenticationError, Caller, NodeAccount, OPAQUE_REFUSAL, REVIEW_OUTAGE, Tokens,
+    },
     bearer,
     catalogue::{Catalogue, ResourceType},
     facts::NamespacedName,
@@ -58,6 +66,8 @@ const BUDGET_KIB: u32 = 128 * 1024;
 const SMALL_KIB: usize = 256;
 /// How long a large push may keep others waiting.
 const BUDGET_HOLD: Duration = Duration::from_secs(10);
+/// How long a state-of-the-world stream may take for its request, and then stays open.
+const DEBUG_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The discovery service.
 #[derive(Debug, Clone)]
@@ -68,6 +78,8 @@ pub struct Discovery {
     connections: Arc<Connections>,
     budget: Arc<Semaphore>,
     drain: DrainSignal,
+    replica: Arc<str>,
+    node_accounts: Arc<[NodeAccount]>,
 }
 
 impl Discovery {
@@ -78,6 +90,8 @@ impl Discovery {
         index: Arc<RwLock<Index>>,
         tokens: Arc<Tokens>,
         connections: Arc<Connections>,
+        replica: &str,
+        node_accounts: &[NodeAccount],
         drain: DrainSignal,
     ) -> Self {
         let budget = Semaphore::new(usize::try_from(BUDGET_KIB).unwrap_or(usize::MAX));
@@ -88,6 +102,8 @@ impl Discovery {
             connections,
             budget: Arc::new(budget),
             drain,
+            replica: replica.into(),
+            node_accounts: node_accounts.into(),
         }
     }
 }
@@ -104,23 +120,19 @@ impl AggregatedDiscoveryService for Discovery {
         &self,
         request: Request<Streaming<DeltaDiscoveryRequest>>,
     ) -> Result<Response<Responses>, Status> {
-        let caller = self
-            .caller(bearer::token(request.metadata()).map(str::to_owned))
-            .await?;
-        let slot = self.connections.reserve(&caller).ok_or_else(|| {
-            metrics::counter!("culvert_xds_refused_total", "reason" => "stream_limit").increment(1);
-            tracing::warn!(%caller, limit = MAX_STREAMS_PER_POD, "too many discovery streams of one pod");
-            Status::resource_exhausted(format!(
-                "a pod may have {MAX_STREAMS_PER_POD} discovery streams open"
-            ))
-        })?;
+        let token = token(request.metadata())?;
+        let caller = self.tokens.caller(&token, SystemTime::now()).await;
+        let caller = caller.map_err(|error| unauthenticated(&error))?;
+        let slot = self.reserve(&caller.pod.uid, &caller)?;
         let peer = request.extensions().get().copied();
         let (responses, queue) = mpsc::channel(QUEUE);
         let stream = ClientStream {
             service: self.clone(),
             caller,
             peer,
+            node: Node::default(),
             session: Session::default(),
+            changed_at: None,
             responses,
             held: None,
             rejections: Rejections::new(),
@@ -130,34 +142,88 @@ impl AggregatedDiscoveryService for Discovery {
         Ok(Response::new(Box::pin(ReceiverStream::new(queue))))
     }
 
+    /// Answers one debug request of istioctl, and refuses everything else.
     async fn stream_aggregated_resources(
         &self,
-        _: Request<Streaming<DiscoveryRequest>>,
+        request: Request<Streaming<DiscoveryRequest>>,
     ) -> Result<Response<Self::StreamAggregatedResourcesStream>, Status> {
-        Err(Status::unimplemented("only delta discovery is served"))
+        let token = token(request.metadata())?;
+        let namespace = self.tokens.namespace(&token, SystemTime::now()).await;
+        let namespace = namespace.map_err(|error| unauthenticated(&error))?;
+        let slot = self.reserve(&format!("namespace/{namespace}"), &namespace)?;
+        let (responses, queue) = mpsc::channel(1);
+        let (service, mut requests) = (self.clone(), request.into_inner());
+        tokio::spawn(Box::pin(async move {
+            let first = tokio::time::timeout(DEBUG_STREAM_TIMEOUT, requests.message()).await;
+            let Ok(Ok(Some(first))) = first else { return };
+            let _ = responses.send(service.debug(&first, &namespace)).await;
+            // istioctl can lose a response that the end of the stream follows at once.
+            tokio::select! {
+                () = responses.closed() => {}
+                () = tokio::time::sleep(DEBUG_STREAM_TIMEOUT) => {}
+                () = service.drain.requested() => {}
+            }
+            drop(slot);
+        }));
+        Ok(Response::new(Box::pin(ReceiverStream::new(queue))))
     }
 }
 
 impl Discovery {
-    async fn caller(&self, token: Option<String>) -> Result<Caller, Status> {
-        let refused = |reason: &'static str| {
-            metrics::counter!("culvert_xds_refused_total", "reason" => reason).increment(1);
-        };
-        let token = token.ok_or_else(|| {
-            refused("no_token");
-            Status::unauthenticated(OPAQUE_REFUSAL)
-        })?;
-        let known = self.tokens.caller(&token, SystemTime::now()).await;
-        known.map_err(|error| {
-            tracing::warn!(%error, "discovery client refused");
-            if error.is_outage() {
-                refused("token_review");
-                return Status::unavailable(REVIEW_OUTAGE);
-            }
-            refused("token");
-            Status::unauthenticated(OPAQUE_REFUSAL)
+    fn reserve(&self, owner: &str, caller: &impl Display) -> Result<Slot, Status> {
+        self.connections.reserve(owner).ok_or_else(|| {
+            metrics::counter!("culvert_xds_refused_total", "reason" => "stream_limit").increment(1);
+            tracing::warn!(%caller, limit = MAX_STREAMS_PER_POD, "too many discovery streams of one pod");
+            Status::resource_exhausted(format!(
+                "a pod may have {MAX_STREAMS_PER_POD} discovery streams open"
+            ))
         })
     }
+
+    fn debug(
+        &self,
+        request: &DiscoveryRequest,
+        namespace: &str,
+    ) -> Result<DiscoveryResponse, Status> {
+        if !request.type_url.starts_with(istioctl::DEBUG_TYPE) {
+            let node = Node::read(request.node.as_ref()).unwrap_or_default();
+            return Err(self
+                .connections
+                .unserved
+                .report(namespace, &node, &request.type_url));
+        }
+        let scope = match self.index.read().root_namespace() == namespace {
+            true => Scope::Mesh,
+            false => Scope::Namespace(namespace),
+        };
+        let response =
+            istioctl::respond(request, scope, &self.replica, &self.connections.reports());
+        response.inspect_err(|status| {
+            metrics::counter!("culvert_xds_refused_total", "reason" => "debug").increment(1);
+            tracing::warn!(
+                namespace,
+                reason = status.message(),
+                "debug request refused"
+            );
+        })
+    }
+}
+
+fn token(metadata: &MetadataMap) -> Result<String, Status> {
+    bearer::token(metadata).map(str::to_owned).ok_or_else(|| {
+        metrics::counter!("culvert_xds_refused_total", "reason" => "no_token").increment(1);
+        Status::unauthenticated(OPAQUE_REFUSAL)
+    })
+}
+
+fn unauthenticated(error: &AuthenticationError) -> Status {
+    tracing::warn!(%error, "discovery client refused");
+    let (reason, status) = match error.is_outage() {
+        true => ("token_review", Status::unavailable(REVIEW_OUTAGE)),
+        false => ("token", Status::unauthenticated(OPAQUE_REFUSAL)),
+    };
+    metrics::counter!("culvert_xds_refused_total", "reason" => reason).increment(1);
+    status
 }
 
 /// A large push keeps its share of the budget until it is answered, or for a while.
@@ -171,7 +237,10 @@ struct ClientStream {
     service: Discovery,
     caller: Caller,
     peer: Option<crate::serving::Peer>,
+    node: Node,
     session: Session,
+    /// When the oldest change was published that the session has not looked at yet.
+    changed_at: Option<Instant>,
     responses: mpsc::Sender<Result<DeltaDiscoveryResponse, Status>>,
     held: Option<Held>,
     rejections: Rejections,
@@ -191,7 +260,11 @@ impl ClientStream {
         let end = match self.first(&mut requests).await {
             Ok((node, waypoint, request)) => {
                 self.session = Session::new(node.node_name.clone(), waypoint);
-                let connection = self.service.connections.open(&node, self.peer);
+                let connection =
+                    self.service
+                        .connections
+                        .open(&node, &self.caller, self.role(), self.peer);
+                self.node.clone_from(&node);
                 tracing::info!(node = %node.id, connection = connection.id(), "discovery stream opened");
                 let end = match self.serve(request, &mut requests, &connection).await {
                     Ok(never) => match never {},
@@ -206,6 +279,17 @@ impl ClientStream {
             tracing::warn!(%status, "discovery stream refused");
             // If the queue is full, the client isn't reading: closing has to do.
             let _ = self.responses.try_send(Err(status));
+        }
+    }
+
+    fn role(&self) -> Role {
+        let is_caller = |account: &NodeAccount| {
+            account.namespace == self.caller.namespace
+                && account.service_account == self.caller.service_account
+        };
+        match self.service.node_accounts.iter().any(is_caller) {
+            true => Role::NodeProxy,
+            false => Role::Other,
         }
     }
 
@@ -277,7 +361,10 @@ impl ClientStream {
                 .map(|held| tokio::time::sleep_until(held.until));
             tokio::select! {
                 request = next(requests) => self.hear(request?, connection).await?,
-                changed = news.changed() => changed.map_err(|_| End::Quietly)?,
+                changed = news.changed() => {
+                    changed.map_err(|_| End::Quietly)?;
+                    self.changed_at.get_or_insert_with(Instant::now);
+                }
                 () = tokio::time::sleep_until(grace), if self.session.waits_for_policies() => {
                     self.session.stop_waiting();
                 }
@@ -312,11 +399,17 @@ impl ClientStream {
                 );
             }
             Heard::UnknownType(response) => {
-                tracing::info!(
-                    connection = connection.id(),
-                    type_url = response.type_url,
-                    "client asks for a type that is not served"
-                );
+                let unserved = &self.service.connections.unserved;
+                let refusal =
+                    unserved.report(&self.caller.namespace, &self.node, &response.type_url);
+                // Envoy would become ready on an empty response. A newer ztunnel or waypoint needs one to start.
+                if self.node.proxy_type() != "ztunnel"
+                    && !response
+                        .type_url
+                        .starts_with(proto::CULVERT_TYPE_URL_PREFIX)
+                {
+                    return Err(End::Refused(refusal));
+                }
                 self.send(*response).await?;
             }
         }
@@ -352,6 +445,8 @@ impl ClientStream {
         // Its turn comes before anything is made for it: clients that come all at once wait with empty hands.
         let at_most = self.session.at_most(&self.service.catalogue.read());
         let mut share = self.share(at_most).await?;
+        let changed_at = self.changed_at.take_if(|_| self.session.is_idle());
+        let started = Instant::now();
         let Push { responses, bytes } = {
             let tables = self.service.catalogue.read();
             let push = self.session.push(&tables);
@@ -374,9 +469,13 @@ impl ClientStream {
         for response in responses {
             if let Some(of) = ResourceType::from_url(&response.type_url) {
                 count("pilot_xds_pushes", of);
+                pilot_metrics::observe(of, &response, started.elapsed());
                 rejections::forget(&mut self.rejections, of, &response);
             }
             self.send(response).await?;
+        }
+        if let Some(changed_at) = changed_at {
+            metrics::histogram!("pilot_proxy_convergence_time").record(changed_at.elapsed());
         }
         Ok(())
     }
@@ -429,8 +528,4 @@ fn is_unreadable(status: &Status) -> bool {
         status.code(),
         Code::Internal | Code::OutOfRange | Code::ResourceExhausted | Code::InvalidArgument
     ) && !by_the_transport
-}
-
-fn count(name: &'static str, of: ResourceType) {
-    metrics::counter!(name, "type" => of.label()).increment(1);
 }

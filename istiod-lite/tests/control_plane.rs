@@ -657,3 +657,71 @@ async fn a_pod_has_a_limit_on_streams_that_other_pods_do_not_share() {
     streams.pop();
     eventually(async || open(GATE).await.ok()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_policy_behind_a_waypoint_is_marked_while_istios_ztunnel_would_decide_differently() {
+    use prost::Message as _;
+    const CONDITION: &str = "culvert.io/ZtunnelsDiffer";
+    let policy = |name: &str, app: &str| {
+        json!({
+            "apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy",
+            "metadata": {"name": name, "namespace": "shop", "uid": name},
+            "spec": {"selector": {"matchLabels": {"app": app}}, "action": "DENY",
+                     "rules": [{"from": [{"source": {"namespaces": ["front"]}}]}]},
+        })
+    };
+    let mut cart = cart(Some("gate"));
+    cart["spec"]["selector"] = json!({"app": "web"});
+    let mut files = gate().to_vec();
+    files.extend([
+        ("cart.json", cart),
+        ("web.json", web()),
+        (
+            "api.json",
+            pod("shop", "api", "api", "b", "api-1", "10.77.2.2"),
+        ),
+        ("behind.json", policy("behind", "web")),
+        ("direct.json", policy("direct", "api")),
+    ]);
+    let lab = Lab::start(&files).await;
+    let file = lab
+        .manifests()
+        .join(".status/AuthorizationPolicy/shop/behind/istiod-lite.json");
+    let until_marked = async |expected: bool| {
+        let is_marked = || Some(fs::read_to_string(&file).ok()?.contains(CONDITION));
+        eventually(async || is_marked().filter(|marked| *marked == expected)).await;
+    };
+    // Like Istio's ztunnel, it subscribes only to addresses and policies.
+    let connect = async || {
+        let mut stream = lab.discover().await;
+        stream.subscribe(&[]).await;
+        stream.accept().await;
+        stream.accept().await;
+        stream
+    };
+    until_marked(false).await;
+    let stream = connect().await;
+    until_marked(true).await;
+    let problems = lab.page("/debug/problems").await;
+    assert!(
+        problems.contains("shop/behind") && !problems.contains("shop/direct"),
+        "{problems}"
+    );
+    drop(stream);
+    until_marked(false).await;
+
+    let mut stream = connect().await;
+    until_marked(true).await;
+    let mesh = json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "istio", "namespace": "istio-system"},
+        "data": {"mesh": "sourceBehindWaypoint: WAYPOINT"},
+    });
+    lab.put("mesh.json", &mesh);
+    let policies = stream.next().await.resources;
+    assert_eq!(policies.len(), 2);
+    for policy in policies {
+        let sent = proto::security::Authorization::decode(policy.resource.expect("a body").value);
+        assert!(sent.expect("valid").peer_only);
+    }
+    until_marked(false).await;
+}

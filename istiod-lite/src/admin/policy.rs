@@ -42,7 +42,7 @@ fn described(index: &Index, body: &[u8]) -> Result<Value, String> {
     let problems: Vec<String> = read.problems.iter().map(ToString::to_string).collect();
     let ztunnel = facts.authorization.as_ref().map(|sent| {
         object!({
-            "authorization": BASE64.encode(sent.encode_to_vec()),
+            "authorization": BASE64.encode(index.for_ztunnels(sent).encode_to_vec()),
             "workloads": index.pods_chosen_by(namespace, &facts.reach),
         })
     });

@@ -32,8 +32,8 @@ pub enum ReviewError {
     },
     #[error("it is of {0:?}, which is no service account")]
     NoServiceAccount(String),
-    #[error("it is of {0} and not bound to a pod by name and uid")]
-    NotBound(String),
+    #[error("it is of {username} and not bound to a pod by name and uid")]
+    NotBound { namespace: String, username: String },
 }
 
 /// Has tokens reviewed.
@@ -120,7 +120,10 @@ fn caller(status: ReviewStatus, expected: &[String]) -> Result<Caller, ReviewErr
         values.first().filter(|value| !value.is_empty()).cloned()
     };
     let (Some(name), Some(uid)) = (said("pod-name"), said("pod-uid")) else {
-        return Err(ReviewError::NotBound(username));
+        return Err(ReviewError::NotBound {
+            namespace: namespace.to_owned(),
+            username,
+        });
     };
     Ok(Caller {
         namespace: namespace.to_owned(),

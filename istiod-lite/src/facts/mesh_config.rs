@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 pub use self::providers::{Backend, Provider, ProviderKind};
 use self::settings::Keys;
-pub use self::settings::{DefaultProviders, Encoding, Settings, field};
+pub use self::settings::{DefaultProviders, Encoding, Settings, SourceBehindWaypoint, field};
 use super::{Labels, Problem, gateway::selector_matches};
 use crate::wellknown;
 
@@ -151,6 +151,31 @@ pub fn read(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
         providers: providers::read(written.extension_providers),
         discovery_selectors,
         settings: settings::read(written.other, proxy.other),
+    })
+}
+
+/// Reads only the keys that take effect at start, so that a mistake in another key cannot change the trust domain or the
+/// scope of policies at a restart. None if the YAML cannot be read.
+pub fn read_startup_keys(config: &core::ConfigMap) -> Option<MeshConfig> {
+    let Some(text) = config
+        .data
+        .as_ref()
+        .and_then(|data| data.get(wellknown::MESH_KEY))
+    else {
+        return Some(MeshConfig::default());
+    };
+    cluster::check_yaml(text).ok()?;
+    let mut keys = serde_saphyr::from_str::<Option<Keys>>(text)
+        .ok()?
+        .unwrap_or_default();
+    let selectors = keys.remove("discoverySelectors").unwrap_or_default();
+    let selectors: Vec<kinds::LabelSelector> =
+        serde_json::from_value(selectors).unwrap_or_default();
+    let is_valid = selectors.iter().all(|selector| fault(selector).is_none());
+    Some(MeshConfig {
+        discovery_selectors: if is_valid { selectors } else { Vec::new() },
+        settings: settings::read(keys, Keys::new()),
+        ..MeshConfig::default()
     })
 }
 

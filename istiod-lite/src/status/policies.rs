@@ -5,6 +5,7 @@ use super::{Condition, Verdict, ztunnel_accepted};
 use crate::{facts::policy::PeerAuthentication, translate::policy::Acceptance};
 
 pub(super) const WAYPOINT_ACCEPTED: &str = "WaypointAccepted";
+pub(super) const ZTUNNELS_DIFFER: &str = "culvert.io/ZtunnelsDiffer";
 
 /// A reference of a policy, and what became of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,6 +105,16 @@ pub fn unless_invalid(condition: Condition, cause: Option<&str>) -> Condition {
             message: cause.to_owned(),
             ..condition
         },
+    }
+}
+
+/// A connected ztunnel of Istio's decides on the policy differently from Culvert's.
+pub fn ztunnels_differ(message: String) -> Condition {
+    Condition {
+        kind: ZTUNNELS_DIFFER,
+        verdict: Verdict::True,
+        reason: "SourceBehindWaypoint",
+        message,
     }
 }
 

@@ -17,8 +17,9 @@ use super::{
     node::Node,
     rejections::Rejections,
     session::{Session, TypeReport},
+    unserved::Unserved,
 };
-use crate::{authenticate::Caller, serving::Peer};
+use crate::{authenticate::Caller, catalogue::ResourceType, serving::Peer};
 
 /// Streams that the tokens of one pod may have open. A proxy needs one.
 pub const MAX_STREAMS_PER_POD: usize = 128;
@@ -33,6 +34,8 @@ pub struct Connections {
     /// By stream.
     rejections: Mutex<BTreeMap<u64, Rejections>>,
     rejections_changed: Notify,
+    /// Clients that requested a type that is not served.
+    pub unserved: Unserved,
 }
 
 /// One of a pod's streams; dropping it frees the slot.
@@ -68,6 +71,22 @@ pub struct Report {
     pub types: BTreeMap<&'static str, TypeReport>,
     /// The types of responses that it has not answered yet.
     pub unanswered: Vec<&'static str>,
+    /// The namespace of its token.
+    pub namespace: String,
+    /// What it says of itself.
+    #[serde(skip)]
+    pub client: Arc<Node>,
+    #[serde(skip)]
+    role: Role,
+}
+
+/// What a client's service account makes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// It is one of the trusted node accounts.
+    NodeProxy,
+    /// Any other.
+    Other,
 }
 
 /// An open stream; dropping it closes the entry.
@@ -79,15 +98,16 @@ pub struct Connection {
 }
 
 impl Connections {
-    /// Takes a slot for a stream, unless the caller's pod is at [`MAX_STREAMS_PER_POD`].
-    pub fn reserve(self: &Arc<Self>, caller: &Caller) -> Option<Slot> {
+    /// Takes a slot for a stream, unless its owner is at [`MAX_STREAMS_PER_POD`]. The owner is the UID of the caller's
+    /// pod, or its namespace if the token need not name a pod.
+    pub fn reserve(self: &Arc<Self>, owner: &str) -> Option<Slot> {
         let mut per_pod = self.per_pod.lock();
-        let open = per_pod.entry(caller.pod.uid.clone()).or_default();
+        let open = per_pod.entry(owner.to_owned()).or_default();
         (*open < MAX_STREAMS_PER_POD).then(|| {
             *open += 1;
             Slot {
                 all: Arc::clone(self),
-                pod: caller.pod.uid.clone(),
+                pod: owner.to_owned(),
             }
         })
     }
@@ -103,7 +123,13 @@ impl Connections {
     }
 
     /// Enters a stream.
-    pub fn open(self: &Arc<Self>, node: &Node, peer: Option<Peer>) -> Connection {
+    pub fn open(
+        self: &Arc<Self>,
+        node: &Node,
+        caller: &Caller,
+        role: Role,
+        peer: Option<Peer>,
+    ) -> Connection {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let report = Report {
@@ -113,6 +139,9 @@ impl Connections {
             opened: since_epoch.map(|since| since.as_secs()).unwrap_or_default(),
             types: BTreeMap::new(),
             unanswered: Vec::new(),
+            namespace: caller.namespace.clone(),
+            client: Arc::new(node.clone()),
+            role,
         };
         self.open.lock().insert(id, report);
         metrics::gauge!("pilot_xds").increment(1.0);
@@ -121,6 +150,19 @@ impl Connections {
             id,
             node: node.id.clone(),
         }
+    }
+
+    /// Whether a node's ztunnel is connected that is not Culvert's. The first release sends no version, but like all later
+    /// ones subscribes to connection logs before it accepts a response.
+    pub fn has_istio_ztunnel(&self) -> bool {
+        self.open.lock().values().any(|stream| {
+            let of = |of: ResourceType| stream.types.get(of.label());
+            stream.role == Role::NodeProxy
+                && stream.client.culvert_version.is_none()
+                && of(ResourceType::Authorization).is_some_and(|report| report.acked_generation > 0)
+                && of(ResourceType::ConnectionLogs)
+                    .is_some_and(|report| report.subscribed.is_empty())
+        })
     }
 
     /// All streams, by id.

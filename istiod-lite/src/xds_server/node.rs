@@ -6,7 +6,7 @@ use proto::ads;
 use crate::{authenticate::Caller, facts::NamespacedName, wellknown};
 
 /// A client, by its own word.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Node {
     /// `ztunnel~<ip>~<pod>.<namespace>~<domain>`.
     pub id: String,
@@ -18,6 +18,12 @@ pub struct Node {
     pub node_name: Option<String>,
     /// The Gateway that it is an instance of, where it says so.
     pub gateway: Option<String>,
+    /// Its `CLUSTER_ID`.
+    pub cluster_id: Option<String>,
+    /// Its `ISTIO_VERSION`.
+    pub istio_version: Option<String>,
+    /// Its `CULVERT_VERSION`, which the first release does not send.
+    pub culvert_version: Option<String>,
 }
 
 /// Why a client is not taken for an instance of the Gateway that it names.
@@ -48,7 +54,20 @@ impl Node {
             service_account: text("SERVICE_ACCOUNT"),
             node_name: text("NODE_NAME"),
             gateway: label(node, wellknown::GATEWAY_NAME),
+            cluster_id: text("CLUSTER_ID"),
+            istio_version: text("ISTIO_VERSION"),
+            culvert_version: text("CULVERT_VERSION"),
         })
+    }
+
+    /// The first part of the id: `ztunnel`, `waypoint`, `sidecar` or `router`.
+    pub fn proxy_type(&self) -> &str {
+        self.id.split('~').next().unwrap_or_default()
+    }
+
+    /// `<pod>.<namespace>`, as istioctl names a proxy.
+    pub fn proxy_id(&self) -> &str {
+        self.id.split('~').nth(2).unwrap_or(&self.id)
     }
 
     /// The waypoint whose resources it is to get, if it names one: its pod must be an
@@ -138,8 +157,7 @@ mod tests {
             id: "ztunnel~1.1.1.1~z.istio-system~istio-system.svc.cluster.local".into(),
             namespace: namespace.map(Into::into),
             service_account: account.map(Into::into),
-            node_name: None,
-            gateway: None,
+            ..Node::default()
         };
         assert_eq!(
             node(Some("istio-system"), Some("ztunnel")).is(&caller),
@@ -171,10 +189,8 @@ mod tests {
         let said = |gateway: Option<&str>, namespace: &str, uid: &str| {
             let node = Node {
                 id: "waypoint~1.1.1.1~w.shop~shop.svc.cluster.local".into(),
-                namespace: None,
-                service_account: None,
-                node_name: None,
                 gateway: gateway.map(Into::into),
+                ..Node::default()
             };
             let caller = Caller {
                 namespace: namespace.into(),

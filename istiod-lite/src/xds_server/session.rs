@@ -195,7 +195,7 @@ impl Session {
         })
     }
 
-    /// An empty answer keeps a client from waiting for a type that we don't have.
+    /// Prepares an empty response, for a client that may go on without the type.
     fn hear_unknown(&mut self, request: DeltaDiscoveryRequest) -> Heard {
         if !request.response_nonce.is_empty() {
             return Heard::Ignored;

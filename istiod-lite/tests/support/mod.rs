@@ -115,13 +115,14 @@ impl Lab {
         let since = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .expect("after 1970");
+        let pod = json!({"name": bearer.pod, "uid": bearer.uid});
         let claims = json!({
             "iss": "lab", "aud": ["istio-ca"], "exp": since.as_secs() + 600,
             "sub": format!("system:serviceaccount:{}:{}", bearer.namespace, bearer.account),
             "kubernetes.io": {
                 "namespace": bearer.namespace,
                 "serviceaccount": {"name": bearer.account, "uid": "s"},
-                "pod": {"name": bearer.pod, "uid": bearer.uid},
+                "pod": (!bearer.pod.is_empty()).then_some(pod),
             },
         });
         let header = Header {

@@ -35,6 +35,8 @@ pub struct Settings {
     pub locality: Option<LocalitySetting>,
     /// The certificates of `caCertificates`, as PEM.
     pub extra_roots: String,
+    /// Culvert's own key: whom ztunnels take for the source of a connection from a waypoint.
+    pub source_behind_waypoint: SourceBehindWaypoint,
     /// The keys and values that are not honoured.
     pub problems: Vec<Problem>,
 }
@@ -49,6 +51,17 @@ pub struct DefaultProviders {
     pub metrics: Vec<String>,
     /// For access logs.
     pub access_logging: Vec<String>,
+}
+
+/// `sourceBehindWaypoint`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum SourceBehindWaypoint {
+    /// The waypoint, and the caller that it reports.
+    #[default]
+    WaypointAndCaller,
+    /// Only the waypoint, as in Istio.
+    Waypoint,
 }
 
 /// `accessLogEncoding`.
@@ -102,6 +115,7 @@ pub(super) fn read(top: Keys, proxy: Keys) -> Settings {
         access_log_encoding: reader.take("accessLogEncoding").unwrap_or_default(),
         retries: reader.take("defaultHttpRetryPolicy"),
         locality: reader.take("localityLbSetting"),
+        source_behind_waypoint: reader.take("sourceBehindWaypoint").unwrap_or_default(),
         extra_roots: reader.extra_roots(),
         problems: reader.problems,
     };

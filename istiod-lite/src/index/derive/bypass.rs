@@ -36,10 +36,21 @@ impl Index {
         if word == Bypass::Open {
             return None;
         }
+        let waypoints = self.waypoints_of((name, pod), here, gateways);
+        (!waypoints.is_empty()).then(|| waypoints.into_iter().collect())
+    }
+
+    /// The waypoints of a pod and of the services that it backs.
+    pub(super) fn waypoints_of(
+        &self,
+        (name, pod): (&NamespacedName, &Pod),
+        here: &Inhabitants,
+        gateways: &mut Vec<NamespacedName>,
+    ) -> BTreeSet<NamespacedName> {
         let choice = Choice::read(&pod.labels);
         let own = self.bind(&choice, name, Addressed::Workload, gateways);
         let mut waypoints: BTreeSet<NamespacedName> = asked_for(&own).cloned().collect();
-        let services = services.into_iter();
+        let services = here.services_of(&name.name, pod).into_iter();
         let of_services = services.map(|(service, Service { waypoint, .. })| (service, waypoint));
         let entries = here.entries_selecting(&pod.labels);
         let of_entries = entries.map(|(entry, facts)| (entry, &facts.waypoint));
@@ -50,7 +61,7 @@ impl Index {
             let binding = self.bind_service(wish, &object, visible, gateways);
             waypoints.extend(asked_for(&binding).cloned());
         }
-        (!waypoints.is_empty()).then(|| waypoints.into_iter().collect())
+        waypoints
     }
 
     /// The policy that keeps all others out, while any pod asks for it.
@@ -70,7 +81,7 @@ impl Index {
     }
 
     /// The service accounts of a Gateway's pods, each with its namespace.
-    fn accounts_of(&self, gateway: &NamespacedName) -> Vec<(&str, &str)> {
+    pub(super) fn accounts_of(&self, gateway: &NamespacedName) -> Vec<(&str, &str)> {
         let Some((namespace, here)) = self.world.namespaces.get_key_value(&gateway.namespace)
         else {
             return Vec::new();

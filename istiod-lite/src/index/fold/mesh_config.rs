@@ -103,6 +103,17 @@ impl Index {
             let targeted = self.world.policies_by_target.values().flatten().cloned();
             self.dirty.extend(targeted.map(Subject::Policy));
         }
+        if self.world.mesh_config.settings.source_behind_waypoint
+            != config.settings.source_behind_waypoint
+        {
+            for (namespace, here) in &self.world.namespaces {
+                let names = here
+                    .policies
+                    .keys()
+                    .map(|name| NamespacedName::new(namespace.clone(), name.clone()));
+                self.dirty.extend(names.map(Subject::Policy));
+            }
+        }
         let tells = self.world.mesh_config.providers != config.providers;
         let defaults_changed = self.world.mesh_defaults != defaults;
         self.world.mesh_defaults = defaults;
