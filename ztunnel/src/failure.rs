@@ -20,8 +20,8 @@ use crate::route::{InboundRefusal, Refusal};
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// A policy, or the absence of one that the workload names, forbids it.
-    #[error("{0}")]
-    Denied(Arc<str>),
+    #[error("{1}")]
+    Denied(Box<mesh::DenyReason>, Arc<str>),
     /// It was allowed once.
     #[error("connection closed because policy changed: {0}")]
     PolicyChanged(Arc<str>),
@@ -156,7 +156,7 @@ impl fmt::Display for Flag {
 impl Failure {
     pub fn flag(&self) -> Flag {
         match self {
-            Self::Denied(_) | Self::PolicyChanged(_) => Flag::Deny,
+            Self::Denied(..) | Self::PolicyChanged(_) => Flag::Deny,
             Self::Loop(_)
             | Self::NoRoute(_)
             | Self::Unlearned { .. }

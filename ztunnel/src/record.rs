@@ -8,6 +8,7 @@
 //! Directions: Istio's metrics call what the client sends `received`, for both reporters. The access log speaks from
 //! the pod's view: what the pod sends is `bytes_sent`.
 
+mod error_text;
 mod labels;
 mod lines;
 mod refusals;
@@ -417,7 +418,8 @@ impl Record {
             took: self.opened_at.elapsed(),
             bytes,
             flag: flag.as_str(),
-            error: failure.map(Failure::to_string),
+            error: failure
+                .map(|failure| error_text::error_text(failure, self.ends().labels.reporter)),
         });
         for to in &told.collectors {
             self.course

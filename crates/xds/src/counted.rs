@@ -32,7 +32,7 @@ impl Counted {
         }
         metrics::describe_gauge!(
             FOREIGN,
-            "1 while the control plane does not serve Culvert's own xDS types"
+            "1 while the control plane does not serve Culvert's own xDS types (unstable)"
         );
         Self {
             foreign: metrics::gauge!(FOREIGN),

@@ -290,7 +290,10 @@ impl Before {
 
 /// The policy named in a reason: the first word that looks like `namespace/name`, with its rule.
 fn policy_in(reason: &str) -> Option<String> {
+    // Istio's leading words, up to the last colon, name the policy without its rule.
     let mut words = reason
+        .rsplit(": ")
+        .next()?
         .split_whitespace()
         .map(|word| word.trim_matches([',', ':', '.', '"']));
     let policy = words.find(|word| word.contains('/') && !word.contains("://"))?;
@@ -400,6 +403,10 @@ mod tests {
         check(
             "not matched by the ALLOW policy shop/vault-clients",
             Some("shop/vault-clients"),
+        );
+        check(
+            "explicitly denied by: shop/no: denied by policy shop/no rule[0]",
+            Some("shop/no rule[0]"),
         );
         check("connection to spiffe://a/ns/b refused", None);
     }

@@ -190,9 +190,13 @@ impl Resolver {
                     .await
             }
         };
+        self.lookups.upstream_took(labels, asked_at.elapsed());
         match asked {
             Ok(response) => {
-                self.lookups.upstream_answered(labels, asked_at.elapsed());
+                let rcode = message::rcode_of(&response);
+                if ![Rcode::NO_ERROR, Rcode::NAME_ERROR].contains(&rcode) {
+                    self.lookups.upstream_failed(labels);
+                }
                 Ok(response)
             }
             Err(error) => {

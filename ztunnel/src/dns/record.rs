@@ -127,7 +127,7 @@ impl Lookups {
         counter.increment(1);
     }
 
-    pub(super) fn upstream_answered(&self, labels: &Labels, took: Duration) {
+    pub(super) fn upstream_took(&self, labels: &Labels, took: Duration) {
         let histogram = self.metrics.histogram(UPSTREAM_DURATION, &labels.texts());
         histogram.record(took.as_secs_f64());
     }

@@ -248,7 +248,12 @@ mod tests {
     fn refusals_and_troubles_of_this_side_are_final() {
         let identity: spiffe::SpiffeId = "spiffe://cluster.local/ns/a/sa/b".parse().unwrap();
         for failure in [
-            Failure::Denied("no".into()),
+            Failure::Denied(
+                Box::new(mesh::DenyReason::Missing {
+                    policy: "a/b".into(),
+                }),
+                "no".into(),
+            ),
             Failure::PolicyChanged("no".into()),
             Failure::Loop(AT),
             Failure::NoRoute(Refusal::Loop(AT)),

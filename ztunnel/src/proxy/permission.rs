@@ -49,11 +49,10 @@ impl PodProxy {
                 count_dry_run(said);
             }
             self.remember(facts);
+            let text = words(&decision, facts.identity.as_ref());
             return match decision {
-                Decision::Allow { .. } => Ok(words(&decision, facts.identity.as_ref())),
-                Decision::Deny { .. } => {
-                    Err(Failure::Denied(words(&decision, facts.identity.as_ref())))
-                }
+                Decision::Allow { .. } => Ok(text),
+                Decision::Deny { reason } => Err(Failure::Denied(Box::new(reason), text)),
             };
         }
     }

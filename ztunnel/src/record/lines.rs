@@ -11,6 +11,7 @@ use hbone::wire::Authority;
 use spiffe::SpiffeId;
 use tracing::Level;
 
+use super::error_text::error_text;
 use super::{Labels, Record};
 use crate::failure::{Failure, Flag};
 
@@ -77,7 +78,7 @@ impl Record {
         let (sent, received) = (self.meter.sent(), self.meter.received());
         let took = self.opened_at.elapsed();
         let attempts = (self.attempts > 1).then_some(self.attempts);
-        let error = failure.map(Failure::to_string);
+        let error = failure.map(|failure| error_text(failure, self.ends().labels.reporter));
         macro_rules! complete {
             ($ends:expr, $level:expr) => {
                 access_line!(
@@ -109,7 +110,7 @@ impl Record {
 
 /// A connection that ended before anything could be said about its other end; of the source only what it has proven.
 pub(super) fn failed(ends: &Ends<'_>, failure: &Failure) {
-    let error = failure.to_string();
+    let error = error_text(failure, ends.labels.reporter);
     tracing::event!(
         target: "access",
         parent: None,
@@ -133,7 +134,7 @@ fn denied(ends: &Ends<'_>, failure: &Failure) {
     if failure.flag() != Flag::Deny {
         return;
     }
-    let error = failure.to_string();
+    let error = error_text(failure, ends.labels.reporter);
     let (from, to) = (&ends.labels.source, &ends.labels.destination);
     tracing::event!(
         target: "denied",

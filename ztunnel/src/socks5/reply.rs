@@ -39,7 +39,7 @@ impl Reply {
     /// What a failure means to who has asked for the connection.
     pub fn of(failure: &Failure) -> Self {
         match failure {
-            Failure::Denied(_)
+            Failure::Denied(..)
             | Failure::PolicyChanged(_)
             | Failure::Loop(_)
             | Failure::Unbound(

@@ -93,6 +93,12 @@ fn respond(query: &[u8]) -> Option<Vec<u8>> {
         response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 120, 0, 4, 192, 0, 2, 7]);
         return Some(response);
     }
+    for (word, rcode) in [(b"servfail", 2), (b"nxdomain", 3)] {
+        if asked_for(word) {
+            response[2..4].copy_from_slice(&[0x81, 0x80 | rcode]);
+            return Some(response);
+        }
+    }
     // Flags and a code that mean nothing to anybody, and a tail that is no record.
     response[2] |= 0x80;
     response[3] = 0x5b;
@@ -296,7 +302,27 @@ async fn everything_else_comes_back_as_the_upstream_gave_it() {
         node.counted("istio_dns_upstream_request_duration_seconds_count", &[]),
         8
     );
-    assert_eq!(node.counted("istio_dns_upstream_failures_total", &[]), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_error_code_of_the_upstream_counts_as_a_failure_and_nxdomain_does_not() {
+    let (node, _agent) = start(&[]).await;
+    let _upstream = Upstream::start(&node.server);
+    for (name, rcode, failures) in [
+        ("holds.example", 0, 0),
+        ("nxdomain.example", 3, 0),
+        ("servfail.example", 2, 1),
+        ("other.example", 0x0b, 2),
+    ] {
+        assert_eq!(
+            code(&over_udp(&node.client, LOOPBACK, &question(name, 1))),
+            rcode
+        );
+        assert_eq!(
+            node.counted("istio_dns_upstream_failures_total", &[]),
+            failures
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -142,7 +142,9 @@ async fn a_policy_denies_the_shortcut_at_first_and_later() {
     node.logged(&[inbound, changed].concat()).await;
 
     node.assert_all_refused();
-    let denied = ["error=\"denied by policy default/no-client rule[0]"];
+    let denied = [
+        "error=\"connection closed due to policy rejection: explicitly denied by: default/no-client: denied by policy default/no-client rule[0]",
+    ];
     node.logged(&[&inbound[..], &denied].concat()).await;
     node.logged(&[
         "direction=\"outbound\"",

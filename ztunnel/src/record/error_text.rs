@@ -1,0 +1,128 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The access log's `error` field. It starts with the words that Istio's ztunnel logs for the same failure, so that
+//! existing log queries match, and continues with Culvert's own message.
+
+use std::borrow::Cow;
+
+use hbone::{BehindError, OpenError};
+use http::StatusCode;
+use mesh::DenyReason;
+
+use super::Reporter;
+use crate::binding::Unbound;
+use crate::failure::{Failure, Flag};
+use crate::route::{InboundRefusal, Refusal, Role};
+
+pub(super) fn error_text(failure: &Failure, reporter: Reporter) -> String {
+    match prefix(failure, reporter) {
+        Some(prefix) => format!("{prefix}: {failure}"),
+        None => failure.to_string(),
+    }
+}
+
+/// None where Istio's ztunnel has no such failure.
+fn prefix(failure: &Failure, reporter: Reporter) -> Option<Cow<'static, str>> {
+    const REJECTION: &str = "connection closed due to policy rejection";
+    let prefix = match failure {
+        _ if failure.flag() == Flag::CertRevoked => {
+            "connection closed: peer certificate revoked by CRL"
+        }
+        Failure::Denied(reason, _) => {
+            return Some(match &**reason {
+                DenyReason::Rule(rule) | DenyReason::UnparsableRule(rule) => {
+                    format!("{REJECTION}: explicitly denied by: {}", rule.policy).into()
+                }
+                DenyReason::NotAllowed { .. } => {
+                    format!("{REJECTION}: allow policies exist, but none allowed").into()
+                }
+                DenyReason::Missing { .. } => REJECTION.into(),
+            });
+        }
+        Failure::Refused { status, .. }
+        | Failure::Tunnel(
+            OpenError::Refused { status, .. }
+            | OpenError::Behind {
+                source: BehindError::Refused { status, .. },
+                ..
+            },
+        ) => return Some(format!("http status: {}", StatusCode::from_u16(*status).ok()?).into()),
+        Failure::PolicyChanged(_) => "connection closed due to policy change",
+        Failure::Drained | Failure::PodGone => "connection closed due to connection drain",
+        Failure::Loop(_)
+        | Failure::NoRoute(Refusal::Loop(_))
+        | Failure::NotServed(InboundRefusal::Loop(_)) => "attempted recursive call to ourselves",
+        Failure::Unbound(Unbound::Unknown(_)) => "failed to fetch information about local workload",
+        Failure::NoRoute(refusal) => route_prefix(refusal)?,
+        Failure::NotServed(InboundRefusal::NotOurs { .. }) => "ip mismatch",
+        Failure::NotServed(InboundRefusal::UnknownHost(_)) => "no service or workload for hostname",
+        Failure::Connect { .. } | Failure::ConnectTimeout { .. }
+            if reporter == Reporter::Destination =>
+        {
+            "connection failed"
+        }
+        Failure::Tunnel(OpenError::DialTimeout { .. }) => {
+            "connection timed out, maybe a NetworkPolicy is blocking HBONE port 15008"
+        }
+        Failure::Connect { .. }
+        | Failure::ConnectTimeout { .. }
+        | Failure::Copy(_)
+        | Failure::Tunnel(
+            OpenError::Dial { .. }
+            | OpenError::Handshake { .. }
+            | OpenError::HandshakeTimeout { .. }
+            | OpenError::PeerIdentity { .. },
+        ) => "io error",
+        Failure::Tunnel(OpenError::Tunnel { .. }) | Failure::ClientProtocol(_) => "h2 failed",
+        Failure::Tunnel(OpenError::PoolClosed) => "pool draining",
+        Failure::LocalTls(_) => "tls error",
+        _ if failure.flag() == Flag::IdentityError => "identity error",
+        _ => return None,
+    };
+    Some(prefix.into())
+}
+
+fn route_prefix(refusal: &Refusal) -> Option<&'static str> {
+    Some(match refusal {
+        Refusal::NoEndpoint { .. } => "no healthy upstream",
+        Refusal::UnknownHop { role, .. } | Refusal::NoHopEndpoint { role, .. } => match role {
+            Role::Waypoint => "unknown waypoint",
+            Role::NetworkGateway => "unknown network gateway",
+        },
+        Refusal::NoGateway { .. } => "unknown network gateway",
+        Refusal::NoAddress(_) => "no valid routing destination for workload",
+        Refusal::NoHost { .. } => "no ip addresses were resolved for workload",
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_starts_with_istios_words_and_ends_with_its_own() {
+        let to = "10.0.0.1:80".parse().unwrap();
+        let connect = || Failure::Connect {
+            to,
+            error: std::io::ErrorKind::ConnectionRefused.into(),
+        };
+        let (source, destination) = (Reporter::Source, Reporter::Destination);
+        for (failure, reporter, prefix) in [
+            (connect(), source, "io error: "),
+            (connect(), destination, "connection failed: "),
+            (
+                Failure::Refused { to, status: 401 },
+                source,
+                "http status: 401 Unauthorized: ",
+            ),
+            (
+                Failure::Drained,
+                source,
+                "connection closed due to connection drain: ",
+            ),
+            (Failure::Socks5Unfinished, source, ""),
+        ] {
+            assert_eq!(error_text(&failure, reporter), format!("{prefix}{failure}"));
+        }
+    }
+}
