@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: what ztunnels believe, as rows. The columns are those of `istioctl ztunnel-config`; as JSON each entry is what
+//! Pure: what ztunnels believe, as rows. The columns and cells are those of `istioctl ztunnel-config`; as JSON each entry is what
 //! the ztunnel says itself.
 //!
 //! Several ztunnels believe the same of the mesh: what they agree on is listed once. Certificates and connections are each
@@ -116,16 +116,60 @@ pub(crate) fn items<'a>(dump: &'a Value, key: &str) -> Vec<&'a Value> {
     }
 }
 
-fn of_all(dumps: &[Value], key: &str, row: fn(&Value) -> Vec<String>) -> Vec<Entry> {
+fn of_all(dumps: &[Value], key: &str, row: fn(&Value, &Lookup<'_>) -> Vec<String>) -> Vec<Entry> {
     let mut seen = BTreeSet::new();
-    let all = dumps.iter().flat_map(|dump| items(dump, key));
-    all.filter(|raw| seen.insert(raw.to_string()))
-        .map(|raw| Entry {
+    let mut entries = Vec::new();
+    for dump in dumps {
+        let lookup = Lookup::of(dump);
+        let new = items(dump, key)
+            .into_iter()
+            .filter(|raw| seen.insert(raw.to_string()));
+        entries.extend(new.map(|raw| Entry {
             namespace: text(&raw["namespace"]),
-            row: row(raw),
+            row: row(raw, &lookup),
             raw: raw.clone(),
-        })
-        .collect()
+        }));
+    }
+    entries
+}
+
+/// What the cells of one row need from the rest of a dump.
+struct Lookup<'a> {
+    /// By `namespace/hostname` and by `network/address`.
+    service_names: BTreeMap<String, &'a Value>,
+    healthy_uids: BTreeSet<&'a str>,
+}
+
+impl<'a> Lookup<'a> {
+    fn of(dump: &'a Value) -> Self {
+        let mut service_names = BTreeMap::new();
+        for service in items(dump, "services") {
+            let host = format!(
+                "{}/{}",
+                text(&service["namespace"]),
+                text(&service["hostname"])
+            );
+            let keys = items(service, "vips").into_iter().map(text).chain([host]);
+            service_names.extend(keys.map(|key| (key, &service["name"])));
+        }
+        let workloads = items(dump, "workloads").into_iter();
+        let healthy = workloads.filter(|workload| workload["status"] == "Healthy");
+        Self {
+            service_names,
+            healthy_uids: healthy
+                .filter_map(|workload| workload["uid"].as_str())
+                .collect(),
+        }
+    }
+
+    /// The name of the waypoint's Service; `NA` if that is unknown.
+    fn waypoint(&self, object: &Value) -> String {
+        let Some(destination) = object["waypoint"]["destination"].as_str() else {
+            return "None".to_owned();
+        };
+        let name = self.service_names.get(destination);
+        name.map_or_else(|| "NA".to_owned(), |name| text(name))
+    }
 }
 
 pub(crate) fn text(value: &Value) -> String {
@@ -145,49 +189,39 @@ fn address(value: &Value) -> String {
     }
 }
 
-fn waypoint(object: &Value) -> String {
-    let destination = address(&object["waypoint"]["destination"]);
-    let is_address = destination.parse::<std::net::IpAddr>().is_ok();
-    match destination.split('.').next() {
-        Some("") | None => "None".to_owned(),
-        Some(name) if !is_address => name.to_owned(),
-        Some(_) => destination,
-    }
+fn addresses(object: &Value, key: &str) -> String {
+    let all: Vec<_> = items(object, key).into_iter().map(address).collect();
+    all.join(",")
 }
 
-fn first(value: &Value) -> String {
-    address(value.get(0).unwrap_or(&Value::Null))
-}
-
-fn workload(raw: &Value) -> Vec<String> {
+fn workload(raw: &Value, lookup: &Lookup<'_>) -> Vec<String> {
+    let addresses = Some(addresses(raw, "workloadIps")).filter(|all| !all.is_empty());
     vec![
         text(&raw["namespace"]),
         text(&raw["name"]),
-        first(&raw["workloadIps"]),
+        addresses.unwrap_or_else(|| text(&raw["hostname"])),
         text(&raw["node"]),
-        waypoint(raw),
+        lookup.waypoint(raw),
         text(&raw["protocol"]),
     ]
 }
 
-fn service(raw: &Value) -> Vec<String> {
+fn service(raw: &Value, lookup: &Lookup<'_>) -> Vec<String> {
     let endpoints = items(raw, "endpoints");
-    let healthy = endpoints.iter().filter(|endpoint| {
-        // Istio's ztunnel leaves out what is as it mostly is.
-        endpoint
-            .get("status")
-            .is_none_or(|status| status == "Healthy")
-    });
+    let uids = endpoints
+        .iter()
+        .filter_map(|endpoint| endpoint["workloadUid"].as_str());
+    let healthy = uids.filter(|uid| lookup.healthy_uids.contains(uid));
     vec![
         text(&raw["namespace"]),
         text(&raw["name"]),
-        first(&raw["vips"]),
-        waypoint(raw),
+        addresses(raw, "vips"),
+        lookup.waypoint(raw),
         format!("{}/{}", healthy.count(), endpoints.len()),
     ]
 }
 
-fn policy(raw: &Value) -> Vec<String> {
+fn policy(raw: &Value, _: &Lookup<'_>) -> Vec<String> {
     ["namespace", "name", "action", "scope"]
         .map(|key| text(&raw[key]))
         .to_vec()
@@ -197,6 +231,26 @@ fn policy(raw: &Value) -> Vec<String> {
 pub(crate) fn rfc3339(at: OffsetDateTime) -> String {
     let format = format_description!("[year]-[month]-[day]T[hour]:[minute]:[second]Z");
     at.format(format).unwrap_or_default()
+}
+
+/// A decimal number of any length in hexadecimal; other text as it is.
+fn hexadecimal(decimal: &str) -> String {
+    // The least significant first.
+    let mut digits = vec![0];
+    for digit in decimal.chars() {
+        let Some(mut carry) = digit.to_digit(10) else {
+            return decimal.to_owned();
+        };
+        for digit in &mut digits {
+            carry += *digit * 10;
+            (*digit, carry) = (carry % 16, carry / 16);
+        }
+        digits.extend((carry > 0).then_some(carry));
+    }
+    let digits = digits.into_iter().rev();
+    digits
+        .filter_map(|digit| char::from_digit(digit, 16))
+        .collect()
 }
 
 fn certificates(dump: &Value, now: OffsetDateTime) -> Vec<Entry> {
@@ -210,16 +264,17 @@ fn certificates(dump: &Value, now: OffsetDateTime) -> Vec<Entry> {
         let mut row = |kind: &str, one: &Value| {
             let (after, before) = (text(&one["expirationTime"]), text(&one["validFrom"]));
             let valid = before <= now && now < after;
+            let cell = |text: String| if one.is_null() { "NA".to_owned() } else { text };
             entries.push(Entry {
                 namespace: namespace.clone(),
                 row: vec![
                     identity.clone(),
-                    kind.to_owned(),
+                    cell(kind.to_owned()),
                     state.clone(),
                     valid.to_string(),
-                    text(&one["serialNumber"]),
-                    after,
-                    before,
+                    cell(hexadecimal(&text(&one["serialNumber"]))),
+                    cell(after),
+                    cell(before),
                 ],
                 raw: json!({
                     "identity": identity, "type": kind, "state": state, "valid": valid, "certificate": one,
@@ -241,21 +296,20 @@ fn certificates(dump: &Value, now: OffsetDateTime) -> Vec<Entry> {
 }
 
 fn connections(dump: &Value) -> Vec<Entry> {
-    let names: BTreeMap<String, String> = items(dump, "workloads")
-        .into_iter()
-        .flat_map(|workload| {
-            let name = format!(
-                "{}.{}",
-                text(&workload["name"]),
-                text(&workload["namespace"])
-            );
-            let addresses = items(workload, "workloadIps");
-            addresses
-                .into_iter()
-                .map(move |ip| (address(ip), name.clone()))
-        })
-        .collect();
-    // Addresses of pods are said by the pods' names.
+    let mut names = BTreeMap::new();
+    for workload in items(dump, "workloads") {
+        let name = format!(
+            "{}.{}",
+            text(&workload["name"]),
+            text(&workload["namespace"])
+        );
+        let ips = items(workload, "workloadIps").into_iter();
+        names.extend(ips.map(|ip| (address(ip), name.clone())));
+    }
+    for service in items(dump, "services") {
+        let vips = items(service, "vips").into_iter();
+        names.extend(vips.map(|vip| (address(vip), text(&service["hostname"]))));
+    }
     let named = |value: &Value| {
         let text = text(value);
         match text.parse::<SocketAddr>() {
@@ -272,9 +326,9 @@ fn connections(dump: &Value) -> Vec<Entry> {
         let workload = format!("{}.{namespace}", text(&pod["info"]["name"]));
         for (key, word) in [("inbound", "Inbound"), ("outbound", "Outbound")] {
             for raw in items(&pod["connections"], key) {
-                let (local, remote) = match key {
-                    "inbound" => ("actualDst", "src"),
-                    _ => ("src", "actualDst"),
+                let (local, remote, target) = match key {
+                    "inbound" => ("actualDst", "src", text(&raw["originalDst"])),
+                    _ => ("src", "actualDst", named(&raw["originalDst"])),
                 };
                 entries.push(Entry {
                     namespace: namespace.clone(),
@@ -283,7 +337,7 @@ fn connections(dump: &Value) -> Vec<Entry> {
                         word.to_owned(),
                         named(&raw[local]),
                         named(&raw[remote]),
-                        named(&raw["originalDst"]),
+                        target,
                         text(&raw["protocol"]),
                     ],
                     raw: json!({"workload": pod["info"], "direction": word, "connection": raw}),

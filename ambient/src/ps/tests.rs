@@ -9,14 +9,15 @@ fn dump() -> Value {
         "workloads": [
             {
                 "uid": "c//Pod/shop/web", "name": "web", "namespace": "shop", "node": "node-a", "protocol": "HBONE",
-                "workloadIps": ["10.1.0.5"], "waypoint": {"destination": "shop/wp.shop.svc.cluster.local", "hboneMtlsPort": 15008},
+                "status": "Healthy", "workloadIps": ["10.1.0.5", "fd::5"], "waypoint": {"destination": "shop/wp.shop.svc.cluster.local", "hboneMtlsPort": 15008},
             },
-            {"uid": "h", "name": "far", "namespace": "infra", "protocol": "TCP", "workloadIps": []},
+            {"uid": "h", "name": "far", "namespace": "infra", "protocol": "TCP", "workloadIps": [], "hostname": "far.example", "status": "Unhealthy"},
         ],
         "services": {"shop/web": {
-            "name": "web", "namespace": "shop", "vips": ["/10.96.0.7"], "waypoint": {"destination": "/10.96.0.9"},
-            "endpoints": {"a": {"status": "Healthy"}, "b": {"status": "Unhealthy"}, "c": {}},
-        }},
+            "name": "web", "namespace": "shop", "hostname": "web.shop.svc", "vips": ["/10.96.0.7", "/fd::7"],
+            "waypoint": {"destination": "/10.96.0.9"},
+            "endpoints": {"a": {"workloadUid": "c//Pod/shop/web"}, "b": {"workloadUid": "h"}, "c": {"workloadUid": "gone"}},
+        }, "shop/wp": {"name": "wp", "namespace": "shop", "hostname": "wp.shop.svc.cluster.local", "vips": []}},
         "policies": [{"name": "deny", "namespace": "shop", "action": "Deny", "scope": "Namespace", "rules": []}],
         "certificates": [
             {
@@ -33,7 +34,7 @@ fn dump() -> Value {
             "info": {"name": "web", "namespace": "shop"}, "state": "Up",
             "connections": {
                 "inbound": [{"src": "10.1.0.5:41000", "originalDst": null, "actualDst": "10.1.0.5:8080", "protocol": "HBONE"}],
-                "outbound": [{"src": "10.1.0.5:41000", "originalDst": "web.shop:80", "actualDst": "10.2.0.1:15008", "protocol": "HBONE"}],
+                "outbound": [{"src": "10.1.0.5:41000", "originalDst": "10.96.0.7:80", "actualDst": "10.2.0.1:15008", "protocol": "HBONE"}],
             },
         }},
     })
@@ -53,15 +54,16 @@ fn each_listing_has_the_columns_that_people_know() {
     check(
         What::Workloads,
         None,
-        "NAMESPACE  POD NAME  ADDRESS   NODE    WAYPOINT  PROTOCOL\n\
-         infra      far                         None      TCP\n\
-         shop       web       10.1.0.5  node-a  wp        HBONE\n",
+        "NAMESPACE  POD NAME  ADDRESS         NODE    WAYPOINT  PROTOCOL\n\
+         infra      far       far.example             None      TCP\n\
+         shop       web       10.1.0.5,fd::5  node-a  wp        HBONE\n",
     );
     check(
         What::Services,
         None,
-        "NAMESPACE  SERVICE NAME  SERVICE VIP  WAYPOINT   ENDPOINTS\n\
-         shop       web           10.96.0.7    10.96.0.9  2/3\n",
+        "NAMESPACE  SERVICE NAME  SERVICE VIP      WAYPOINT  ENDPOINTS\n\
+         shop       web           10.96.0.7,fd::7  NA        1/3\n\
+         shop       wp                             None      0/0\n",
     );
     check(
         What::Policies,
@@ -71,9 +73,9 @@ fn each_listing_has_the_columns_that_people_know() {
     check(
         What::Connections,
         None,
-        "WORKLOAD  DIRECTION  LOCAL           REMOTE          REMOTE TARGET  PROTOCOL\n\
-         web.shop  Inbound    web.shop:8080   web.shop:41000                 HBONE\n\
-         web.shop  Outbound   web.shop:41000  10.2.0.1:15008  web.shop:80    HBONE\n",
+        "WORKLOAD  DIRECTION  LOCAL           REMOTE          REMOTE TARGET    PROTOCOL\n\
+         web.shop  Inbound    web.shop:8080   web.shop:41000                   HBONE\n\
+         web.shop  Outbound   web.shop:41000  10.2.0.1:15008  web.shop.svc:80  HBONE\n",
     );
 }
 
@@ -101,7 +103,7 @@ fn what_several_ztunnels_believe_of_the_mesh_is_listed_once_and_what_is_their_ow
         let two = list(what, &[dump(), dump()], datetime!(2026-01-01 06:00 UTC));
         two.json().as_array().unwrap().len()
     };
-    assert_eq!((count(What::Workloads), count(What::Services)), (2, 1));
+    assert_eq!((count(What::Workloads), count(What::Services)), (2, 2));
     assert_eq!(
         (count(What::Certificates), count(What::Connections)),
         (8, 4)
@@ -117,4 +119,13 @@ fn a_ztunnel_that_knows_nothing_yet_has_empty_lists() {
     );
     assert_eq!(listing.table().lines().count(), 1);
     assert_eq!(listing.json(), json!([]));
+}
+
+#[test]
+fn serial_numbers_are_hexadecimal_also_beyond_128_bits() {
+    assert_eq!(hexadecimal("255"), "ff");
+    assert_eq!(
+        hexadecimal("340282366920938463463374607431768211456"),
+        format!("1{:032x}", 0)
+    );
 }
