@@ -64,8 +64,8 @@ impl Cluster {
         })
     }
 
-    /// Reads the mesh configuration once, for the keys that take effect at start. Waits for the API server. An invalid
-    /// one counts as absent; the index reports it.
+    /// Reads the mesh configuration once, for the keys that take effect at start. Waits for the API server. One that
+    /// is not YAML counts as absent; the index reports it.
     ///
     /// # Errors
     /// A directory that can't be read.
@@ -81,7 +81,7 @@ impl Cluster {
                 if let Some(object) = installation.read(&client, "configmaps", name).await {
                     found.insert(
                         name.clone(),
-                        mesh_config::read(&serde_json::from_value(object)?),
+                        mesh_config::read_startup_keys(&serde_json::from_value(object)?),
                     );
                 }
             }
@@ -92,11 +92,14 @@ impl Cluster {
                     && object.namespace() == installation.namespace
                     && names.iter().any(|name| name == object.name())
                 {
-                    found.insert(object.name().to_owned(), mesh_config::read(config));
+                    found.insert(
+                        object.name().to_owned(),
+                        mesh_config::read_startup_keys(config),
+                    );
                 }
             }
         }
-        let first = names.iter().find_map(|name| found.remove(name)?.ok());
+        let first = names.iter().find_map(|name| found.remove(name)?);
         Ok(first.unwrap_or_default())
     }
 

@@ -252,6 +252,18 @@ async fn policies_of_the_configured_root_namespace_are_mesh_wide() {
 }
 
 #[tokio::test]
+async fn a_mistake_in_another_key_does_not_change_what_is_read_at_start() {
+    let mesh = "
+rootNamespace: istio-config
+discoverySelectors: [{matchLabels: {mesh: b}}]
+pathNormalization: {normalization: SOME}";
+    let plane = Plane::start(&[SHOP, &config_map("istio", mesh)]).await;
+    assert_eq!(plane.reported(), ["pathNormalization.normalization"]);
+    assert_eq!(plane.index.root_namespace(), "istio-config");
+    assert!(plane.resources.is_empty());
+}
+
+#[tokio::test]
 async fn a_namespace_enters_and_leaves_the_mesh_with_its_labels_and_with_the_selectors() {
     let selecting = |mesh| format!("discoverySelectors: [{{matchLabels: {{mesh: {mesh}}}}}]");
     let all = Plane::start(&[SHOP]).await.resources;
