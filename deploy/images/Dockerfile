@@ -6,10 +6,14 @@ USER 1337:1337
 ENTRYPOINT ["/istiod-lite"]
 
 FROM scratch AS ztunnel
+ARG VERSION
+ENV ISTIO_META_ISTIO_VERSION=culvert-$VERSION
 COPY ztunnel /ztunnel
 ENTRYPOINT ["/ztunnel"]
 
 FROM scratch AS waypoint
+ARG VERSION
+ENV ISTIO_META_ISTIO_VERSION=culvert-$VERSION
 COPY waypoint /waypoint
 USER 1337:1337
 ENTRYPOINT ["/waypoint"]

@@ -322,6 +322,17 @@ fn placement_limits_and_pull_settings_reach_the_pods() -> Result<()> {
             json!({"name": name, "value": value}),
         )
     };
+    let (at, to) = variable(PROXY, "ZTUNNEL_RESOURCE_CPU_LIMIT", "1500m");
+    check(
+        &["ztunnel.limits.cpu=1500m"],
+        &[
+            (&at, to),
+            (
+                &format!("{PROXY}/resources/limits"),
+                json!({"cpu": "1500m"}),
+            ),
+        ],
+    )?;
     let mut expected = vec![
         variable(ISTIOD, "WAYPOINT_IMAGE_PULL_SECRETS", "one"),
         variable(ISTIOD, "WAYPOINT_IMAGE_PULL_POLICY", "Always"),
@@ -364,7 +375,7 @@ fn the_agent_can_use_other_ports_or_leave_the_nodes_network() -> Result<()> {
     for flag in [
         "--health=[::]:18000",
         "--monitoring=[::]:18001",
-        "--host-netns=/host/proc/1/ns/net",
+        "HOST_NETNS",
     ] {
         ensure!(text.contains(flag), "{flag}: {text}");
     }

@@ -205,7 +205,6 @@ spec:
         - --health=127.0.0.1:{{ $settings.healthPort }}
         {{- else }}
         - --health=[::]:{{ $settings.healthPort }}
-        - --host-netns=/host/proc/1/ns/net
         {{- end }}
         - --monitoring=[::]:{{ $settings.metricsPort }}
         env:
@@ -215,6 +214,9 @@ spec:
         - {name: KUBELET_PROBES, value: tagged}
         {{- if $suffix }}
         - {name: DAEMON_SET_NAME, value: istio-cni-node{{ $suffix }}}
+        {{- end }}
+        {{- if not $settings.hostNetwork }}
+        - {name: HOST_NETNS, value: /host/proc/1/ns/net}
         {{- end }}
         {{- if $settings.openshift }}
         - {name: CHAINED_CNI_PLUGIN, value: 'false'}

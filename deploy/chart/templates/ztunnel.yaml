@@ -87,6 +87,9 @@ spec:
         - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         - {name: INSTANCE_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
         - {name: ZTUNNEL_RESOURCE_CPU_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}
+        {{- with (.Values.ztunnel.limits).cpu }}
+        - {name: ZTUNNEL_RESOURCE_CPU_LIMIT, value: {{ quote . }}}
+        {{- end }}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}

@@ -194,6 +194,9 @@ const AGENT: Template = Template {
         {{- if $suffix }}
         - {name: DAEMON_SET_NAME, value: istio-cni-node{{ $suffix }}}
         {{- end }}
+        {{- if not $settings.hostNetwork }}
+        - {name: HOST_NETNS, value: /host/proc/1/ns/net}
+        {{- end }}
         {{- if $settings.openshift }}
         - {name: CHAINED_CNI_PLUGIN, value: 'false'}
         {{- end }}",
@@ -208,7 +211,6 @@ const AGENT: Template = Template {
         - --health=127.0.0.1:{{ $settings.healthPort }}
         {{- else }}
         - --health=[::]:{{ $settings.healthPort }}
-        - --host-netns=/host/proc/1/ns/net
         {{- end }}",
         ),
         LOG,
@@ -275,6 +277,13 @@ const ZTUNNEL: Template = Template {
         (
             "        image: culvert/ztunnel:VERSION",
             "        image: IMAGE(ztunnel)",
+        ),
+        (
+            "        - {name: ZTUNNEL_RESOURCE_CPU_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}",
+            "LINE
+        {{- with (.Values.ztunnel.limits).cpu }}
+        - {name: ZTUNNEL_RESOURCE_CPU_LIMIT, value: {{ quote . }}}
+        {{- end }}",
         ),
         CLUSTER_DOMAIN,
         LOG,
