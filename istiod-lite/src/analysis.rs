@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{Document, Event, Object, ObjectKey, Problem, Severity};
+use cluster::{Document, Event, Kind, Object, ObjectKey, Problem, Severity};
 
 use crate::{
     facts::mesh_config::{self, MeshConfig},
@@ -11,7 +11,6 @@ use crate::{
     installation::Installation,
     status::{Condition, Verdict},
     translate::{Mesh, Ranges},
-    wellknown,
 };
 
 /// The index of some manifests, as a control plane that starts over them has it.
@@ -22,36 +21,33 @@ pub struct Analysis<'d> {
     unreadable: Vec<Problem>,
 }
 
-/// The mesh configuration among the manifests, if there is a valid one.
-fn mesh_config(manifests: &[Document], namespace: &str) -> Option<MeshConfig> {
-    let is_named = |document: &&Document| document.text("/metadata/name") == wellknown::MESH_CONFIG;
-    let mut objects = manifests
-        .iter()
-        .rev()
-        .filter(is_named)
-        .filter_map(|document| document.object().0);
-    objects.find_map(|object| match &object {
-        Object::ConfigMap(config) if object.namespace() == namespace => {
-            mesh_config::read(config).ok()
-        }
-        _ => None,
+/// The installation's mesh configuration among the manifests, if there is a valid one.
+fn mesh_config(manifests: &[Document], installation: &Installation) -> Option<MeshConfig> {
+    installation.mesh_config_maps().iter().find_map(|name| {
+        let is_named =
+            |one: &&Document| one.name() == name && one.namespace() == installation.namespace;
+        let mut named = manifests.iter().rev().filter(is_named);
+        named.find_map(|document| match document.object().0? {
+            Object::ConfigMap(config) => mesh_config::read(&config).ok(),
+            _ => None,
+        })
     })
 }
 
 impl<'d> Analysis<'d> {
     /// Of two definitions of an object the later one counts, as with `kubectl apply`.
-    pub fn new(manifests: &'d [Document], root_namespace: &str) -> Self {
-        let config = mesh_config(manifests, root_namespace).unwrap_or_default();
+    pub fn new(manifests: &'d [Document], installation: Installation) -> Self {
+        let config = mesh_config(manifests, &installation).unwrap_or_default();
         let index = Index::new(Mesh {
             cluster_id: "Kubernetes".to_owned(),
             cluster_domain: "cluster.local".to_owned(),
             trust_domain: config.settings.trust_domain.clone().unwrap_or_default(),
-            root_namespace: root_namespace.to_owned(),
+            root_namespace: installation.namespace.clone(),
             auto_allocate: Some(Ranges::default()),
             dry_run_at_ztunnels: false,
         });
         let mut index = index.started_with(Startup {
-            installation: Installation::new(root_namespace.to_owned(), &[]),
+            installation,
             config,
             multi_root: false,
         });
@@ -87,6 +83,17 @@ impl<'d> Analysis<'d> {
             problems.extend(refusals.map(|condition| self.locate(object, "", &condition.message)));
         }
         problems
+    }
+
+    /// The L4 policies that decide differently under Istio's ztunnel, because their pods are behind a waypoint.
+    pub fn caller_dependent_policies(&self) -> Vec<Problem> {
+        let policies = self.index.caller_dependent_policies().into_iter();
+        let located = policies.map(|(name, reason)| {
+            let policy =
+                ObjectKey::namespaced(Kind::AuthorizationPolicy, &*name.namespace, &*name.name);
+            self.locate(&policy, "spec.rules", &reason)
+        });
+        located.collect()
     }
 
     fn locate(&self, object: &ObjectKey, field: &str, reason: &str) -> Problem {

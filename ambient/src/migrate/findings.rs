@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use cluster::{Document, Documents, Problem};
-use istiod_lite::analysis::Analysis;
+use istiod_lite::{analysis::Analysis, installation::Installation};
 use serde_json::Value;
 
 use super::policies;
@@ -146,8 +146,12 @@ pub(super) fn of(documents: &Documents, system_namespace: &str) -> Vec<Finding> 
         findings.extend(stops_working(document, system_namespace));
         findings.extend(workload_proxy(document));
     }
-    let analysis = Analysis::new(&documents.objects, system_namespace);
-    findings.extend(policies::differences(&documents.objects, &analysis));
+    findings.extend(policies::differences(&documents.objects));
+    let installation = Installation::new(system_namespace.to_owned(), &[REVISION.to_owned()]);
+    let analysis = Analysis::new(&documents.objects, installation);
+    for problem in analysis.caller_dependent_policies() {
+        findings.insert(Finding::of_problem(Effect::DecidesDifferently, &problem));
+    }
     let location = |one: &Finding| {
         (
             one.file.clone(),
@@ -223,7 +227,8 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
             _ => None,
         },
         _ if group.ends_with(".istio.io") => {
-            let revision = label(REVISION_LABEL).filter(|revision| *revision != REVISION)?;
+            let revision =
+                label(REVISION_LABEL).filter(|one| ![REVISION, "default"].contains(one))?;
             let message = format!(
                 "limits it to revision {revision}, so Culvert ignores it; remove the label"
             );

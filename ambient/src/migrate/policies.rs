@@ -2,7 +2,6 @@
 //! Valid resources that Culvert enforces differently from Istio's ambient mode. Pure.
 
 use cluster::Document;
-use istiod_lite::analysis::Analysis;
 use serde_json::Value;
 
 use super::findings::{Effect, Finding};
@@ -30,7 +29,7 @@ const FORWARDED_FOR: &str = "Istio believes any caller's X-Forwarded-For here; C
 const EXPORT_TO: &str =
     "Istio's ambient mode ignores it; Culvert hides the entry from other namespaces";
 
-pub(super) fn differences(documents: &[Document], _analysis: &Analysis<'_>) -> Vec<Finding> {
+pub(super) fn differences(documents: &[Document]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for document in documents {
         let mut add = |field: &str, message: &str| {

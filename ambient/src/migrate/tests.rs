@@ -186,6 +186,41 @@ fn unsupported_fields_and_unreadable_documents_are_listed_with_their_lines() {
 }
 
 #[test]
+fn a_policy_on_callers_behind_a_waypoint_differs_unless_the_mesh_follows_istio() {
+    let waypoint =
+        gateway("istio-waypoint") + "status: {addresses: [{type: IPAddress, value: 10.0.0.9}]}\n";
+    let running = "spec: {containers: []}\nstatus: {phase: Running, podIP: 10.0.0.1}";
+    let pod = object("v1", "Pod", "app: web", running);
+    let service = "spec: {clusterIP: 10.0.0.2, selector: {app: web}, ports: [{port: 80}]}";
+    let service = object("v1", "Service", "istio.io/use-waypoint: istio-a", service);
+    let deny = policy("action: DENY, rules: [{from: [{source: {namespaces: [other]}}]}]");
+    let instance = object(
+        "v1",
+        "Pod",
+        "gateway.networking.k8s.io/gateway-name: istio-a",
+        running,
+    );
+    let instance = instance
+        .replacen("istio-a", "waypoint", 1)
+        .replace("10.0.0.1", "10.0.0.3");
+    let mesh = [waypoint, instance, pod, service, deny].concat();
+    assert_eq!(
+        fields(&mesh),
+        [(DecidesDifferently, "spec.rules".to_owned())]
+    );
+    let setting = object(
+        "v1",
+        "ConfigMap",
+        "",
+        "data: {mesh: 'sourceBehindWaypoint: WAYPOINT'}",
+    );
+    assert_eq!(
+        found(&(mesh + &setting.replace("istio-a", "istio-culvert"))),
+        []
+    );
+}
+
+#[test]
 fn the_pods_of_one_owner_are_one_finding() {
     let pods = ["a", "b"].map(|name| {
         let owners = json!([{ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "1" }]);
