@@ -158,11 +158,18 @@ fn variables_of_the_proxies_keep_their_names_values_and_defaults() {
 }
 
 /// A proxy lists all invalid variables at once. An invalid `SECRET_TTL` keeps it from starting.
+/// ztunnel only warns about some values. An unknown congestion control stops it right after those warnings.
 fn add_accepted(names: &mut Names, proxy: &str, variable: &str, values: &[&str]) {
+    let stop = match proxy {
+        "ztunnel" => "TUNNEL_CONGESTION_CONTROL",
+        _ => "SECRET_TTL",
+    };
     let rejects = |value: &str| {
-        let line = format!("SECRET_TTL=invalid {variable}={value} {proxy}");
+        let line = format!("{stop}=invalid {variable}={value} {proxy}");
         let output = programs::command(&line).output().unwrap();
-        String::from_utf8_lossy(&output.stderr).contains(variable)
+        let log = String::from_utf8_lossy(&output.stdout);
+        let is_warning = |line: &str| line.contains("warn") && line.contains(variable);
+        String::from_utf8_lossy(&output.stderr).contains(variable) || log.lines().any(is_warning)
     };
     assert!(rejects("invalid"), "{proxy} does not read {variable}");
     for value in values.iter().filter(|value| !rejects(value)) {
