@@ -3,15 +3,14 @@
 {{- /* The settings that follow from several values, as JSON. A value that is newer than the first release may be missing:
 `helm upgrade --reuse-values` does not add new defaults. */ -}}
 {{- define "culvert.settings" -}}
-{{- $values := .Values }}
-{{- $global := $values.global | default dict }}
+{{- $global := .Values.global | default dict }}
 
 {{- $installed := lookup "apps/v1" "Deployment" "istio-system" "istiod" }}
 {{- $ours := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $installed) .Release.Name }}
-{{- $revisions := splitList "," $values.revision | compact }}
+{{- $revisions := splitList "," .Values.revision | compact }}
 {{- $sideBySide := and (eq (first $revisions | toString) "culvert") (not $ours) }}
-{{- if kindIs "bool" $values.sideBySide }}
-{{- $sideBySide = $values.sideBySide }}
+{{- if kindIs "bool" .Values.sideBySide }}
+{{- $sideBySide = .Values.sideBySide }}
 {{- end }}
 {{- if $sideBySide }}
 {{- $revisions = concat (list "culvert") $revisions (list "default") | uniq }}
@@ -19,7 +18,7 @@
 {{- fail "Istio is installed in istio-system, and this install has the same names: add --set revision=culvert and follow docs/migrating-from-istio.md" }}
 {{- end }}
 
-{{- $platform := $values.platform | default $global.platform | default (contains "-gke" .Capabilities.KubeVersion.Version | ternary "gke" "") }}
+{{- $platform := .Values.platform | default $global.platform | default (contains "-gke" .Capabilities.KubeVersion.Version | ternary "gke" "") }}
 {{- $k3s := "/var/lib/rancher/k3s/agent/etc/cni/net.d" }}
 {{- $folders := get (dict
   "gke" (dict "binDir" "/home/kubernetes/bin")
@@ -29,34 +28,35 @@
   "minikube" (dict "netnsDir" "/var/run/docker/netns")
   "openshift" (dict "netDir" "/etc/cni/multus/net.d" "binDir" "/var/lib/cni/bin")
 ) $platform | default dict }}
+{{- $chosen := dict "netDir" .Values.cni.netDir "binDir" .Values.cni.binDir "netnsDir" .Values.cni.netnsDir }}
 {{- range $name, $default := dict "netDir" "/etc/cni/net.d" "binDir" "/opt/cni/bin" "netnsDir" "/var/run/netns" }}
-{{- $given := get $values.cni $name | default $default }}
+{{- $given := get $chosen $name | default $default }}
 {{- if or (ne $given $default) (not (hasKey $folders $name)) }}
 {{- $_ := set $folders $name $given }}
 {{- end }}
 {{- end }}
 
 {{- $pullSecrets := list }}
-{{- range $values.image.pullSecrets | default $global.imagePullSecrets }}
+{{- range .Values.image.pullSecrets | default $global.imagePullSecrets }}
 {{- $pullSecrets = append $pullSecrets (kindIs "map" . | ternary . (dict "name" .)).name }}
 {{- end }}
 
 {{- dict
   "suffix" ($sideBySide | ternary "-culvert" "")
-  "labelledNodes" (and $sideBySide (not $values.allNodes))
+  "labelledNodes" (and $sideBySide (not .Values.allNodes))
   "revisions" (join "," $revisions)
   "openshift" (eq $platform "openshift")
   "folders" $folders
-  "hostNetwork" (ne (toString $values.cni.hostNetwork) "false")
-  "healthPort" ($values.cni.healthPort | default 8000)
-  "metricsPort" ($values.cni.metricsPort | default 15014)
-  "seLinuxOptions" ($values.seLinuxOptions | default (eq $platform "openshift" | ternary (dict "type" "spc_t") dict))
+  "hostNetwork" (ne (toString .Values.cni.hostNetwork) "false")
+  "healthPort" (.Values.cni.healthPort | default 8000)
+  "metricsPort" (.Values.cni.metricsPort | default 15014)
+  "seLinuxOptions" (.Values.seLinuxOptions | default (eq $platform "openshift" | ternary (dict "type" "spc_t") dict))
   "pullSecrets" $pullSecrets
-  "pullPolicy" ($values.image.pullPolicy | default $global.imagePullPolicy)
-  "clusterDomain" ($values.clusterDomain | default ($global.proxy).clusterDomain)
-  "clusterId" ($values.clusterId | default ($global.multiCluster).clusterName)
-  "istiodNodeSelector" ($values.istiod.nodeSelector | default $global.defaultNodeSelector)
-  "istiodTolerations" ($values.istiod.tolerations | default $global.defaultTolerations)
+  "pullPolicy" (.Values.image.pullPolicy | default $global.imagePullPolicy)
+  "clusterDomain" (.Values.clusterDomain | default ($global.proxy).clusterDomain)
+  "clusterId" (.Values.clusterId | default ($global.multiCluster).clusterName)
+  "istiodNodeSelector" (.Values.istiod.nodeSelector | default $global.defaultNodeSelector)
+  "istiodTolerations" (.Values.istiod.tolerations | default $global.defaultTolerations)
   | toJson }}
 {{- end }}
 
