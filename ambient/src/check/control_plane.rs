@@ -41,6 +41,17 @@ pub(crate) fn configuration(replicas: &[Answer]) -> Vec<Finding> {
         let list = list.as_array().into_iter().flatten();
         said.extend(list.map(|problem| format!("{object}: {}", text(problem))));
     }
+    // Each replica knows only the clients that came to it.
+    let pages = replicas.iter().filter_map(|one| one.said.as_ref().ok());
+    let clients = pages
+        .filter_map(|page| page["clients"].as_object())
+        .flatten();
+    let clients: std::collections::BTreeMap<_, _> = clients.collect();
+    said.extend(
+        clients
+            .iter()
+            .map(|(client, reason)| format!("client {client}: {}", text(reason))),
+    );
     if said.is_empty() {
         return vec![finding(
             Level::Ok,
@@ -183,8 +194,15 @@ mod tests {
 
     #[test]
     fn problems_are_told_once_with_their_objects() {
-        let replica = || answer(json!({"source": ["s"], "objects": {"Service a/b": ["p"]}}));
+        let replica = || {
+            answer(
+                json!({"source": ["s"], "objects": {"Service a/b": ["p"]}, "clients": {"c": "r"}}),
+            )
+        };
         let told = table(&configuration(&[silence(), replica(), replica()]));
-        assert_eq!(told, "configuration\n  warn  s\n  warn  Service a/b: p\n");
+        assert_eq!(
+            told,
+            "configuration\n  warn  s\n  warn  Service a/b: p\n  warn  client c: r\n"
+        );
     }
 }

@@ -43,10 +43,10 @@ pub(super) fn differences(documents: &[Document]) -> Vec<Finding> {
         let spec = &document.value["spec"];
         match (document.group(), document.kind()) {
             ("security.istio.io", "AuthorizationPolicy") => authorization(spec, &mut add),
-            ("networking.istio.io", "ServiceEntry") => {
-                if has(spec, "exportTo") && items(&spec["exportTo"]).all(|to| to != "*") {
-                    add("spec.exportTo", EXPORT_TO);
-                }
+            ("networking.istio.io", "ServiceEntry")
+                if has(spec, "exportTo") && items(&spec["exportTo"]).all(|to| to != "*") =>
+            {
+                add("spec.exportTo", EXPORT_TO);
             }
             _ => {}
         }

@@ -87,6 +87,10 @@ pub(crate) fn destroy_ipset(name: &str) -> Result<(), NftError> {
         match exchange(&message, 1) {
             Ok(None | Some((Errno::ENOENT, _))) => return Ok(()),
             // IPSET_ERR_BUSY is no errno.
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "runs on a blocking thread, and the kernel sends no event"
+            )]
             Ok(Some((Errno::UnknownErrno, _))) => std::thread::sleep(BUSY_PAUSE),
             Ok(Some((errno, _))) | Err(errno) => return Err(refused(errno.to_string())),
         }
