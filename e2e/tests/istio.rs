@@ -227,23 +227,19 @@ impl Cluster<'_> {
             };
             let context = || format!("{step:?}, {direction:?}");
             let denied = self.denied_during(run).with_context(context)?;
-            let mut succeeded = 0;
+            let (mut succeeded, mut failed) = (0, 0);
             for load in &loads {
                 load.next_visits(10)?;
                 let traffic = load.so_far();
-                ensure!(
-                    traffic.failures().is_empty(),
-                    "{}: {:?}",
-                    context(),
-                    traffic.failures()
-                );
                 succeeded += traffic.answered(Line::Visit);
+                failed += traffic.failures().len();
             }
             println!(
-                "{}: {denied} attempts denied; {succeeded} new connections so far, none failed",
+                "{}: {denied} attempts denied; so far {succeeded} new connections succeeded, {failed} failed",
                 context()
             );
         }
+        // Checked last, so that a run reports on every step.
         for load in loads {
             let traffic = load.stop()?;
             ensure!(traffic.failures().is_empty(), "{:?}", traffic.failures());
