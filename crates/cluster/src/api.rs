@@ -38,7 +38,7 @@ const LATEST: Duration = Duration::from_millis(50);
 
 /// The objects of an API server. Use it through the [`Source`] that `open` gives.
 ///
-/// - The first batch comes once all kinds that are followed have been listed. Kinds that the server does not have
+/// - The first batch comes once all kinds that are followed have been listed, but for advisory ones. Kinds that the server does not have
 ///   count as empty, are looked for again and again, and followed when they are there.
 /// - A server that can't be reached, or that forgot what a watch is about, takes nothing back: objects stay as they
 ///   were until it is known what became of them.

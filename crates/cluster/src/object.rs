@@ -136,6 +136,17 @@ macro_rules! status {
 }
 
 macro_rules! objects {
+    (all { $( $kind:ident, $($row:tt),+; )+ } advisory { $( $advisory:ident, $($advisory_row:tt),+; )+ }) => {
+        objects! { $( $kind, $($row),+; )+ $( $advisory, $($advisory_row),+; )+ }
+
+        impl Kind {
+            /// The kinds that configure the mesh or a cluster's workloads.
+            pub const ALL: &[Self] = &[ $( Self::$kind, )+ ];
+            /// The kinds that are read only to report mistakes. They are not in [`Self::ALL`], and a source does not
+            /// wait for them.
+            pub const ADVISORY: &[Self] = &[ $( Self::$advisory, )+ ];
+        }
+    };
     ($( $kind:ident, $plural:literal, $scope:ident, $status:ident, $group:literal, [$($version:literal),+]; )+) => {
         /// The kinds that are read, in an order in which what others refer to comes first.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -145,9 +156,11 @@ macro_rules! objects {
         }
 
         impl Kind {
-            pub const ALL: &[Self] = &[ $( Self::$kind, )+ ];
-
+            /// Unique among the kinds, so Istio's Gateway has its group appended, as kubectl accepts it.
             pub fn as_str(self) -> &'static str {
+                if self == Self::IstioGateway {
+                    return "Gateway.networking.istio.io";
+                }
                 match self { $( Self::$kind => stringify!($kind), )+ }
             }
 
@@ -225,33 +238,44 @@ macro_rules! objects {
 }
 
 objects! {
-    Namespace, "namespaces", Cluster, with_status, "", ["v1"];
-    Node, "nodes", Cluster, with_status, "", ["v1"];
-    ServiceAccount, "serviceaccounts", Namespace, without_status, "", ["v1"];
-    ConfigMap, "configmaps", Namespace, without_status, "", ["v1"];
-    Pod, "pods", Namespace, with_status, "", ["v1"];
-    Service, "services", Namespace, with_status, "", ["v1"];
-    Deployment, "deployments", Namespace, with_status, "apps", ["v1"];
-    HorizontalPodAutoscaler, "horizontalpodautoscalers", Namespace, with_status, "autoscaling", ["v2", "v1"];
-    PodDisruptionBudget, "poddisruptionbudgets", Namespace, with_status, "policy", ["v1", "v1beta1"];
-    EndpointSlice, "endpointslices", Namespace, without_status, "discovery.k8s.io", ["v1"];
-    GatewayClass, "gatewayclasses", Cluster, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
-    Gateway, "gateways", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
-    ServiceEntry, "serviceentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-    WorkloadEntry, "workloadentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-    ReferenceGrant, "referencegrants", Namespace, without_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
-    HTTPRoute, "httproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
-    GRPCRoute, "grpcroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
-    TLSRoute, "tlsroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3", "v1alpha2"];
-    TCPRoute, "tcproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
-    BackendTLSPolicy, "backendtlspolicies", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3"];
-    PeerAuthentication, "peerauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
-    AuthorizationPolicy, "authorizationpolicies", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
-    DestinationRule, "destinationrules", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-    VirtualService, "virtualservices", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-    RequestAuthentication, "requestauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
-    Telemetry, "telemetries", Namespace, with_status, "telemetry.istio.io", ["v1", "v1alpha1"];
-    WasmPlugin, "wasmplugins", Namespace, with_status, "extensions.istio.io", ["v1alpha1"];
+    all {
+        Namespace, "namespaces", Cluster, with_status, "", ["v1"];
+        Node, "nodes", Cluster, with_status, "", ["v1"];
+        ServiceAccount, "serviceaccounts", Namespace, without_status, "", ["v1"];
+        ConfigMap, "configmaps", Namespace, without_status, "", ["v1"];
+        Pod, "pods", Namespace, with_status, "", ["v1"];
+        Service, "services", Namespace, with_status, "", ["v1"];
+        Deployment, "deployments", Namespace, with_status, "apps", ["v1"];
+        HorizontalPodAutoscaler, "horizontalpodautoscalers", Namespace, with_status, "autoscaling", ["v2", "v1"];
+        PodDisruptionBudget, "poddisruptionbudgets", Namespace, with_status, "policy", ["v1", "v1beta1"];
+        EndpointSlice, "endpointslices", Namespace, without_status, "discovery.k8s.io", ["v1"];
+        GatewayClass, "gatewayclasses", Cluster, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        Gateway, "gateways", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        ServiceEntry, "serviceentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        WorkloadEntry, "workloadentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        ReferenceGrant, "referencegrants", Namespace, without_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        HTTPRoute, "httproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        GRPCRoute, "grpcroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
+        TLSRoute, "tlsroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3", "v1alpha2"];
+        TCPRoute, "tcproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
+        BackendTLSPolicy, "backendtlspolicies", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3"];
+        PeerAuthentication, "peerauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
+        AuthorizationPolicy, "authorizationpolicies", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
+        DestinationRule, "destinationrules", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        VirtualService, "virtualservices", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        RequestAuthentication, "requestauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
+        Telemetry, "telemetries", Namespace, with_status, "telemetry.istio.io", ["v1", "v1alpha1"];
+        WasmPlugin, "wasmplugins", Namespace, with_status, "extensions.istio.io", ["v1alpha1"];
+    }
+    advisory {
+        NetworkPolicy, "networkpolicies", Namespace, without_status, "networking.k8s.io", ["v1"];
+        EnvoyFilter, "envoyfilters", Namespace, without_status, "networking.istio.io", ["v1alpha3"];
+        IstioGateway, "gateways", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        ProxyConfig, "proxyconfigs", Namespace, without_status, "networking.istio.io", ["v1beta1"];
+        Sidecar, "sidecars", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        WorkloadGroup, "workloadgroups", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        TrafficExtension, "trafficextensions", Namespace, without_status, "extensions.istio.io", ["v1alpha1"];
+    }
 }
 
 pub(crate) use {with_object, with_type};
@@ -294,6 +318,17 @@ defects!(
 );
 
 impl Kind {
+    /// The kind with this API group and `kind` field, if it is read.
+    pub fn find(group: &str, name: &str) -> Option<Self> {
+        let mut kinds = Self::ALL.iter().chain(Self::ADVISORY).copied();
+        kinds.find(|kind| kind.group() == group && kind.as_str().split('.').next() == Some(name))
+    }
+
+    /// Whether it is one of [`Self::ADVISORY`].
+    pub fn is_advisory(self) -> bool {
+        Self::ADVISORY.contains(&self)
+    }
+
     /// Whether Istio defines the kind.
     pub fn is_istio(self) -> bool {
         self.group().ends_with(".istio.io")

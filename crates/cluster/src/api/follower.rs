@@ -40,6 +40,8 @@ const SILENCE: Duration = Duration::from_secs(150);
 const SILENCE_IN_LISTING: Duration = Duration::from_secs(15);
 /// How often to look whether a kind is there by now.
 const ABSENT: Duration = Duration::from_secs(4);
+/// The same for advisory kinds, which most clusters never get.
+const ABSENT_ADVISORY: Duration = Duration::from_secs(60);
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 /// Failures before this have passed are nobody's business.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -116,8 +118,17 @@ impl Follower {
             tracing::debug!(kind = %self.follow.kind, %error, "following was interrupted");
             let pause = self.learn(&error);
             if self.has_failed_for_long() {
-                let reason = format!("can't be followed, all is taken to be as it was: {error}");
-                if self.stand(Some((Severity::Error, reason))).await.is_err() {
+                let standing = match self.follow.kind.is_advisory() {
+                    true => (
+                        Severity::Warning,
+                        format!("can't be watched, so it is not checked: {error}"),
+                    ),
+                    false => (
+                        Severity::Error,
+                        format!("can't be followed, all is taken to be as it was: {error}"),
+                    ),
+                };
+                if self.stand(Some(standing)).await.is_err() {
                     return;
                 }
             }
@@ -258,6 +269,13 @@ impl Follower {
     }
 
     async fn absent(&mut self) -> Result<(), Stopped> {
+        if self.follow.kind.is_advisory() {
+            self.failing = None;
+            self.nothing_there().await?;
+            self.stand(None).await?;
+            tokio::time::sleep(jittered(ABSENT_ADVISORY)).await;
+            return Ok(());
+        }
         if self
             .standing
             .as_ref()

@@ -178,7 +178,10 @@ impl Ledger {
 
     /// Whether there may be something to commit.
     pub(crate) fn has_news(&self) -> bool {
-        let all_heard_of = || self.shelves.values().all(|shelf| shelf.heard_of);
+        let all_heard_of = || {
+            let mut shelves = self.shelves.iter();
+            shelves.all(|(kind, shelf)| shelf.heard_of || kind.is_advisory())
+        };
         (self.told_problems.is_none() || self.stirred || !self.news.is_empty()) && all_heard_of()
     }
 

@@ -179,7 +179,7 @@ pub(crate) fn group_path(kind: Kind, version: &str) -> String {
 pub(crate) fn definition_path(kind: Kind) -> Option<String> {
     let built_in = matches!(
         kind.group(),
-        "" | "apps" | "autoscaling" | "discovery.k8s.io" | "policy"
+        "" | "apps" | "autoscaling" | "discovery.k8s.io" | "networking.k8s.io" | "policy"
     );
     (!built_in).then(|| {
         format!(

@@ -58,25 +58,11 @@ const NOT_READ: &[(&str, &[&str])] = &[
     ),
     ("coordination.k8s.io", &["Lease"]),
     ("events.k8s.io", &["Event"]),
-    ("extensions.istio.io", &["TrafficExtension"]),
     (
         "gateway.networking.k8s.io",
         &["BackendTLSPolicy", "ListenerSet", "UDPRoute"],
     ),
-    (
-        "networking.istio.io",
-        &[
-            "EnvoyFilter",
-            "Gateway",
-            "ProxyConfig",
-            "Sidecar",
-            "WorkloadGroup",
-        ],
-    ),
-    (
-        "networking.k8s.io",
-        &["Ingress", "IngressClass", "NetworkPolicy"],
-    ),
+    ("networking.k8s.io", &["Ingress", "IngressClass"]),
     (
         "rbac.authorization.k8s.io",
         &["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"],
@@ -91,12 +77,10 @@ const NOT_READ: &[(&str, &[&str])] = &[
 /// Looks up `apps/v1`, `Deployment`.
 pub(crate) fn find(api_version: &str, name: &str) -> Found {
     let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
-    match Kind::ALL
-        .iter()
-        .find(|kind| kind.as_str() == name && kind.group() == group)
-    {
-        Some(kind) if kind.versions().contains(&version) => Found::Read(*kind),
-        Some(kind) => Found::UnknownVersion(*kind),
+    match Kind::find(group, name) {
+        // Their metadata is the same in every version.
+        Some(kind) if kind.is_advisory() || kind.versions().contains(&version) => Found::Read(kind),
+        Some(kind) => Found::UnknownVersion(kind),
         None if NOT_READ
             .iter()
             .any(|(known, names)| *known == group && names.contains(&name)) =>
@@ -118,6 +102,7 @@ pub(crate) fn find(api_version: &str, name: &str) -> Found {
 
 /// Whether any group has a kind of this name.
 pub(crate) fn is_name(name: &str) -> bool {
-    Kind::ALL.iter().any(|kind| kind.as_str() == name)
+    let mut read = Kind::ALL.iter().chain(Kind::ADVISORY);
+    read.any(|kind| kind.as_str() == name)
         || NOT_READ.iter().any(|(_, names)| names.contains(&name))
 }

@@ -16,6 +16,7 @@ mod open_enum;
 mod policy;
 mod route;
 mod service_entry;
+mod unserved;
 pub mod virtual_service;
 
 #[cfg(test)]
@@ -40,6 +41,7 @@ pub use k8s_openapi::api::apps::v1::Deployment;
 pub use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 pub use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Service, ServiceAccount};
 pub use k8s_openapi::api::discovery::v1::EndpointSlice;
+pub use k8s_openapi::api::networking::v1::NetworkPolicy;
 pub use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 pub use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
     Condition, LabelSelector, ObjectMeta, Time,
@@ -62,5 +64,8 @@ pub use route::{
 pub use service_entry::{
     AddressFamily, Location, Port, Resolution, ServiceEntry, ServiceEntryAddress, ServiceEntrySpec,
     ServiceEntryStatus, WorkloadEntry, WorkloadEntrySpec, WorkloadEntryStatus, WorkloadSelector,
+};
+pub use unserved::{
+    EnvoyFilter, IstioGateway, ProxyConfig, Sidecar, TrafficExtension, WorkloadGroup,
 };
 pub use virtual_service::VirtualService;

@@ -49,7 +49,8 @@ impl Saved {
         objects: impl Iterator<Item = (Kind, &'o Packed)>,
     ) -> io::Result<()> {
         let mut text = Vec::new();
-        for (kind, object) in objects {
+        // They enforce nothing, and an earlier release could not load a file that holds one.
+        for (kind, object) in objects.filter(|(kind, _)| !kind.is_advisory()) {
             write!(text, "{kind} ")?;
             text.extend_from_slice(&object.json());
             text.push(b'\n');

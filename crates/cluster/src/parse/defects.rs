@@ -17,7 +17,7 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<Ignored>) -> impl Iterator<I
             };
             let is_mistake = match section.as_str() {
                 "apiVersion" | "kind" | "status" => false,
-                "spec" => kind.is_istio(),
+                "spec" => kind.is_istio() && !kind.is_advisory(),
                 "metadata" => path.len() == 2,
                 _ => path.len() == 1,
             };

@@ -159,8 +159,7 @@ fn kinds_that_are_not_read_are_no_problem() {
     for (version, kind) in [
         ("gateway.networking.k8s.io/v1", "UDPRoute"),
         ("apps/v1", "DaemonSet"),
-        ("networking.istio.io/v1", "Sidecar"),
-        ("networking.istio.io/v1", "Gateway"),
+        ("networking.k8s.io/v1", "Ingress"),
         ("v1", "Secret"),
     ] {
         assert_eq!(

@@ -163,3 +163,11 @@ fn how_it_stands_with_a_kind_is_told_once() {
     check(&mut ledger, [lost()], None);
     check(&mut ledger, [Report::Standing(None)], Some(""));
 }
+
+#[test]
+fn the_first_batch_does_not_wait_for_an_advisory_kind() {
+    let mut ledger = Ledger::new([Kind::Pod, Kind::NetworkPolicy]);
+    ledger.take(Kind::NetworkPolicy, Report::Listing);
+    check(&mut ledger, [Report::Listing, pod("web", "1")], None);
+    check(&mut ledger, [Report::Listed], Some("+web"));
+}
