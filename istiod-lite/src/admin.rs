@@ -5,6 +5,7 @@ mod policy;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use cluster::{Problem, Severity};
 use http::StatusCode;
 use ops::{
     admin::{AdminRequest, AdminResponse, Routes, json, text},
@@ -98,20 +99,22 @@ fn config_dump(state: &State, request: &AdminRequest) -> AdminResponse {
 
 /// What can't be used as it is written: in files, and in objects. And clients that are not served.
 fn problems(state: &State) -> Value {
-    let source: Vec<String> = state
-        .source_problems
-        .read()
-        .iter()
-        .map(ToString::to_string)
-        .collect();
-    let index = state.index.read();
-    let mut objects: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (object, problem) in index.problems() {
-        objects
-            .entry(object.to_string())
-            .or_default()
-            .push(problem.to_string());
+    let of_source = state.source_problems.read().clone();
+    // A kind that the cluster lacks is no mistake. Other notes name their file.
+    let is_note =
+        |one: &&Problem| one.severity == Severity::Info && one.file.as_os_str().is_empty();
+    let (notes, source): (Vec<_>, Vec<_>) = of_source.iter().partition(is_note);
+    let [notes, source] =
+        [notes, source].map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>());
+    let (mut objects, mut affects) = (BTreeMap::new(), BTreeMap::new());
+    {
+        let index = state.index.read();
+        for (object, findings) in index.findings() {
+            let findings: Vec<_> = findings.iter().map(ToString::to_string).collect();
+            objects.insert(object.to_string(), findings);
+            affects.insert(object.to_string(), index.affected_by(&object));
+        }
     }
     let clients = state.connections.unserved.list();
-    object!({ "source": source, "objects": objects, "clients": clients })
+    object!({ "source": source, "notes": notes, "objects": objects, "affects": affects, "clients": clients })
 }

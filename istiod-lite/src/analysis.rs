@@ -1,10 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the control plane would report of a set of manifests, found without running it.
 
+mod deployed;
+
 use std::collections::BTreeMap;
 
 use cluster::{Document, Event, Kind, Object, ObjectKey, Problem, Severity};
 
+pub use self::deployed::set_default_namespace;
 use crate::{
     facts::mesh_config::{self, MeshConfig},
     index::{Index, Startup},
@@ -21,6 +24,69 @@ pub struct Analysis<'d> {
     unreadable: Vec<Problem>,
 }
 
+/// A misconfiguration, and the manifest that holds it.
+#[derive(Debug)]
+pub struct Located<'d> {
+    pub manifest: &'d Document,
+    /// Empty for the whole object.
+    pub field: String,
+    pub reason: String,
+}
+
+/// What `/debug/problems` would list once the manifests are applied to an empty cluster and their workloads run.
+pub fn findings(manifests: &[Document], installation: Installation) -> Vec<Located<'_>> {
+    let mut found = Vec::new();
+    let (mut objects, mut origins) = (Vec::new(), BTreeMap::new());
+    for one in manifests.iter().flat_map(deployed::deploy) {
+        let (object, problems) = read(&one.object);
+        if let Some(prefix) = one.prefix {
+            found.extend(problems.into_iter().map(|problem| {
+                Located {
+                    manifest: one.origin,
+                    field: problem
+                        .field
+                        .map(|field| format!("{prefix}{field}"))
+                        .unwrap_or_default(),
+                    reason: problem.reason,
+                }
+            }));
+            origins.extend(
+                object
+                    .as_ref()
+                    .map(|object| (object.key(), (one.origin, prefix))),
+            );
+        }
+        objects.extend(object);
+    }
+    let mut index = empty_index(manifests, installation);
+    index.apply(objects.into_iter().map(Event::Applied));
+    for (object, problems) in index.findings() {
+        if let Some((manifest, prefix)) = origins.get(&object) {
+            found.extend(problems.into_iter().map(|problem| Located {
+                manifest,
+                field: format!("{prefix}{}", problem.field),
+                reason: problem.reason,
+            }));
+        }
+    }
+    found
+}
+
+/// A manifest's object, and the mistakes that reading it shows.
+fn read(document: &Document) -> (Option<Object>, Vec<Problem>) {
+    let (object, mut problems) = document.object();
+    let group = document.group();
+    let least = match document.text("/metadata/resourceVersion") {
+        // An unknown kind in one of the mesh's groups is misspelt.
+        "" if group.ends_with(".istio.io") || group == Kind::Gateway.group() => Severity::Info,
+        "" => Severity::Warning,
+        // Unknown fields of an object that an API server has stored are fields of a later version.
+        _ => Severity::Error,
+    };
+    problems.retain(|problem| problem.severity >= least);
+    (object, problems)
+}
+
 /// The installation's mesh configuration among the manifests, if there is a valid one.
 fn mesh_config(manifests: &[Document], installation: &Installation) -> Option<MeshConfig> {
     installation.mesh_config_maps().iter().find_map(|name| {
@@ -34,32 +100,31 @@ fn mesh_config(manifests: &[Document], installation: &Installation) -> Option<Me
     })
 }
 
+/// An index with the settings of a control plane that starts over the manifests.
+fn empty_index(manifests: &[Document], installation: Installation) -> Index {
+    let config = mesh_config(manifests, &installation).unwrap_or_default();
+    let index = Index::new(Mesh {
+        cluster_id: "Kubernetes".to_owned(),
+        cluster_domain: "cluster.local".to_owned(),
+        trust_domain: config.settings.trust_domain.clone().unwrap_or_default(),
+        root_namespace: installation.namespace.clone(),
+        auto_allocate: Some(Ranges::default()),
+        dry_run_at_ztunnels: false,
+    });
+    index.started_with(Startup {
+        installation,
+        config,
+        multi_root: false,
+    })
+}
+
 impl<'d> Analysis<'d> {
     /// Of two definitions of an object the later one counts, as with `kubectl apply`.
     pub fn new(manifests: &'d [Document], installation: Installation) -> Self {
-        let config = mesh_config(manifests, &installation).unwrap_or_default();
-        let index = Index::new(Mesh {
-            cluster_id: "Kubernetes".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            trust_domain: config.settings.trust_domain.clone().unwrap_or_default(),
-            root_namespace: installation.namespace.clone(),
-            auto_allocate: Some(Ranges::default()),
-            dry_run_at_ztunnels: false,
-        });
-        let mut index = index.started_with(Startup {
-            installation,
-            config,
-            multi_root: false,
-        });
+        let mut index = empty_index(manifests, installation);
         let (mut documents, mut unreadable) = (BTreeMap::new(), Vec::new());
         index.apply(manifests.iter().filter_map(|document| {
-            let (object, mut problems) = document.object();
-            // Unknown fields of an object that an API server has stored are fields of a later version.
-            let least = match document.text("/metadata/resourceVersion") {
-                "" => Severity::Warning,
-                _ => Severity::Error,
-            };
-            problems.retain(|problem| problem.severity >= least);
+            let (object, mut problems) = read(document);
             unreadable.append(&mut problems);
             documents.insert(object.as_ref()?.key(), document);
             object.map(Event::Applied)

@@ -8,8 +8,10 @@
 pub mod endpoint;
 pub mod gateway;
 pub mod mesh_config;
+pub mod mistakes;
 pub mod namespace;
 pub mod network_gateway;
+pub mod network_policy;
 pub mod plugin;
 pub mod pod;
 pub mod policy;

@@ -15,6 +15,7 @@ mod addresses;
 mod allocate;
 mod derive;
 mod discovery;
+mod findings;
 mod fold;
 mod hosts;
 mod networks;
@@ -50,6 +51,7 @@ use crate::{
 };
 use allocate::Allocator;
 use discovery::Discovery;
+pub use findings::{Affected, Findings};
 use sharing::Sharing;
 use told::Told;
 pub use world::Standing;
@@ -173,6 +175,8 @@ pub struct Index {
     /// What each object says wrongly by itself, and in view of others.
     problems: BTreeMap<ObjectKey, Vec<Problem>>,
     conflicts: BTreeMap<ObjectKey, Vec<Problem>>,
+    /// What `facts::mistakes` finds in each object.
+    mistakes: BTreeMap<ObjectKey, Vec<Problem>>,
     /// Gives addresses to hosts of ServiceEntries, where that is wanted.
     allocator: Option<Allocator>,
     unallocated: BTreeSet<NamespacedName>,
@@ -212,6 +216,7 @@ impl Index {
             parents: BTreeMap::new(),
             problems: BTreeMap::new(),
             conflicts: BTreeMap::new(),
+            mistakes: BTreeMap::new(),
             unallocated: BTreeSet::new(),
             allocations: BTreeMap::new(),
             exhaustions: BTreeMap::new(),
@@ -303,6 +308,7 @@ impl Index {
     fn derive_all(&mut self, mut changes: Changes) -> Changes {
         changes.conditions.extend(self.allocate());
         self.dirty.extend(self.world.addresses.take_affected());
+        self.mark_host_conditions();
         self.expand_dirty_hosts();
         self.expand_dirty_parents();
         self.mark_foreign_parents();
@@ -483,7 +489,7 @@ impl Index {
         self.world.standings.get(object)
     }
 
-    /// What could not be used as it was written.
+    /// The fields that could not be used as they were written. [`Self::findings`] has these and more.
     pub fn problems(&self) -> impl Iterator<Item = (&ObjectKey, &Problem)> {
         [&self.problems, &self.conflicts, &self.exhaustions]
             .into_iter()

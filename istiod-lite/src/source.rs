@@ -161,7 +161,9 @@ impl Cluster {
 
 /// What the index makes something of, and no more of it than it reads.
 fn followed(installation: &Installation) -> impl Iterator<Item = Follow> {
-    Kind::ALL.iter().filter_map(move |kind| match kind {
+    let kinds = Kind::ALL.iter().chain(Kind::ADVISORY);
+    kinds.filter_map(move |kind| match kind {
+        kind if kind.is_advisory() && kind.is_istio() => Some(Follow::metadata(*kind)),
         Kind::Namespace | Kind::Node => Some(Follow::metadata(*kind)),
         // Services may be led to from everywhere: only Gateways would need grants.
         Kind::ServiceAccount

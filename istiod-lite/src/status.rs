@@ -6,6 +6,7 @@
 //! compared is what the object carries now.
 
 pub mod policies;
+pub mod problems;
 pub mod routes;
 
 use std::collections::BTreeSet;
@@ -52,6 +53,7 @@ const ADDRESS_CONFLICT: &str = "culvert.io/AddressConflict";
 const PROXY_REJECTED: &str = "culvert.io/ProxyRejected";
 const UNKNOWN_FIELDS: &str = "culvert.io/UnknownFields";
 const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
+const CANARY_UNUSED: &str = ". The canary waypoint takes no share of the traffic";
 
 /// All the questions that we answer. What others say of an object is not ours to judge.
 const OURS: [&str; 9] = [
@@ -166,23 +168,22 @@ pub fn waypoint_bound(
 
 /// What is added where a second waypoint was to take a share and doesn't.
 fn canary_remark(canary: &Canary) -> String {
-    const UNUSED: &str = ". The canary waypoint takes no share of the traffic";
     match canary {
         Canary::Unwanted
         | Canary::Share {
             address: Some(_), ..
         } => String::new(),
         Canary::Share { address: None, .. } => {
-            format!("{UNUSED}: WaypointIsNotReady: none of its addresses can be used")
+            format!("{CANARY_UNUSED}: WaypointIsNotReady: none of its addresses can be used")
         }
         Canary::Refused(CanaryRefusal::SameAsPrimary) => {
-            format!("{UNUSED}: CanarySameAsPrimary: it is this very waypoint")
+            format!("{CANARY_UNUSED}: CanarySameAsPrimary: it is this very waypoint")
         }
         Canary::Refused(CanaryRefusal::InvalidWeight(text)) => {
-            format!("{UNUSED}: CanaryInvalidWeight: {text:?} is no number from 0 to 100")
+            format!("{CANARY_UNUSED}: CanaryInvalidWeight: {text:?} is no number from 0 to 100")
         }
         Canary::Refused(CanaryRefusal::Unbound(gateway, refusal)) => format!(
-            "{UNUSED}: {}: waypoint {gateway} {}",
+            "{CANARY_UNUSED}: {}: waypoint {gateway} {}",
             refusal_reason(*refusal),
             refusal_words(*refusal, Addressed::Service)
         ),

@@ -4,6 +4,10 @@
 
 /// Annotation: what the node agent did to the pod (`enabled` once its traffic is captured).
 pub const REDIRECTION: &str = "ambient.istio.io/redirection";
+/// Label of a Namespace or Pod: `ambient` puts pods in the mesh, `none` keeps them out.
+pub const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
+/// The GatewayClass of waypoints.
+pub const WAYPOINT_CLASS: &str = "istio-waypoint";
 /// Label: `http` says that the pod terminates HBONE itself.
 pub const TUNNEL: &str = "networking.istio.io/tunnel";
 /// Label: which waypoint an object's traffic goes through, or `none`.

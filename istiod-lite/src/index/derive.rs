@@ -15,6 +15,7 @@ mod routes;
 mod siblings;
 mod telemetry;
 mod traffic;
+mod unapplied;
 mod waypoint;
 
 pub(super) use self::siblings::Siblings;

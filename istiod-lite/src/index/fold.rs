@@ -21,7 +21,9 @@ use super::{
 };
 use crate::{
     facts::{
-        self, Labels, NamespacedName, Problem, Read, gateway, namespace, plugin, pod,
+        self, Labels, NamespacedName, Problem, Read, gateway, mistakes, namespace,
+        network_policy::{self, NetworkPolicy},
+        plugin, pod,
         policy::{self, Reach},
         service::{self, Service},
         service_entry,
@@ -61,6 +63,9 @@ impl Index {
         let key = object.key();
         let before = self.world.standings.get(&key).cloned();
         self.fold_deletion(key.clone());
+        if key.kind.is_advisory() {
+            return None;
+        }
         let reason = format!(
             "{revision:?} is another control plane's: to this one it is as if the object were not there"
         );
@@ -167,8 +172,10 @@ impl Index {
                 let read = plugin::read(o, &self.mesh.root_namespace);
                 self.set_plugin(&name, Some(take(read, &mut problems)));
             }
+            Object::NetworkPolicy(o) => self.set_network_policy(name, network_policy::read(o)),
             _ => {}
         }
+        super::put(&mut self.mistakes, &key, mistakes::of(object));
         // The security kinds report theirs together with the effect.
         if !key.kind.is_security() {
             let defects = object.defects().iter();
@@ -211,8 +218,10 @@ impl Index {
             Kind::VirtualService => self.set_virtual(&name, None, &mut Vec::new()),
             Kind::DestinationRule => self.set_rule(&name, None),
             Kind::WasmPlugin => self.set_plugin(&name, None),
+            Kind::NetworkPolicy => self.set_network_policy(name, None),
             _ => {}
         }
+        self.mistakes.remove(&key);
         self.set_problems(&key, Vec::new());
         self.world.standings.remove(&key).map(|_| key)
     }
@@ -474,6 +483,13 @@ impl Index {
             self.dirty.extend(users.cloned());
             self.mark_policies_for(&TargetKey::Class(name.to_string()));
         }
+    }
+
+    fn set_network_policy(&mut self, name: NamespacedName, facts: Option<NetworkPolicy>) {
+        match facts {
+            Some(facts) => self.world.network_policies.insert(name, facts),
+            None => self.world.network_policies.remove(&name),
+        };
     }
 
     fn set_problems(&mut self, key: &ObjectKey, problems: Vec<Problem>) {

@@ -19,6 +19,7 @@ use crate::{
         gateway::{Class, Gateway},
         mesh_config::MeshConfig,
         namespace::{Locality, Namespace},
+        network_policy::NetworkPolicy,
         plugin::{Plugin, Target},
         pod::Pod,
         policy::{PeerAuthentication, Reach},
@@ -88,6 +89,8 @@ pub(super) struct World {
     pub(super) rules_by_host: HashMap<Host, BTreeSet<NamespacedName>>,
     /// WasmPlugins by what they are for.
     pub(super) plugins_by_target: HashMap<Target, BTreeSet<NamespacedName>>,
+    /// NetworkPolicies that restrict ingress. No resource depends on them.
+    pub(super) network_policies: BTreeMap<NamespacedName, NetworkPolicy>,
     /// Who claims which address.
     pub(super) addresses: Addresses,
 }

@@ -25,8 +25,10 @@ use crate::{
 
 const ACCEPTED: &str = "Accepted";
 const RESOLVED_REFS: &str = "ResolvedRefs";
-const PARTIALLY_INVALID: &str = "PartiallyInvalid";
-const RESOLVED_WAYPOINTS: &str = "ResolvedWaypoints";
+pub(super) const PARTIALLY_INVALID: &str = "PartiallyInvalid";
+pub(super) const RESOLVED_WAYPOINTS: &str = "ResolvedWaypoints";
+/// Ends the message of [`RESOLVED_WAYPOINTS`] where the service has no waypoint.
+pub(super) const NOT_FOLLOWED: &str = "nobody follows the route";
 
 /// All the questions that we answer.
 const OURS: [&str; 4] = [
@@ -205,15 +207,14 @@ fn refs(unresolved: &[(String, Unresolved)]) -> Condition {
 fn waypoints(found: Option<Found<'_>>) -> Condition {
     let words = match found.map(|found| found.binding) {
         None => "there is no such service".to_owned(),
-        Some(Binding::Bound { gateway, .. }) => format!("the service is served by waypoint {gateway}"),
-        Some(Binding::Unbound) => {
-            "neither the service nor its namespace names a waypoint by the label istio.io/use-waypoint: nobody \
-             follows the route"
-                .to_owned()
+        Some(Binding::Bound { gateway, .. }) => {
+            format!("the service is served by waypoint {gateway}")
         }
+        Some(Binding::Unbound) => format!(
+            "neither the service nor its namespace names a waypoint by the label istio.io/use-waypoint: {NOT_FOLLOWED}"
+        ),
         Some(Binding::Refused { gateway, .. }) => format!(
-            "waypoint {gateway} is not used, as the service's condition istio.io/WaypointBound says: nobody follows \
-             the route"
+            "waypoint {gateway} is not used, as the service's condition istio.io/WaypointBound says: {NOT_FOLLOWED}"
         ),
     };
     say(RESOLVED_WAYPOINTS, Verdict::True, RESOLVED_WAYPOINTS, words)

@@ -15,7 +15,7 @@ use crate::facts::{
 };
 
 /// Where waypoints take tunnels, whatever their listeners say.
-const HBONE_PORT: u16 = 15008;
+pub(crate) const HBONE_PORT: u16 = 15008;
 
 /// What is addressed: that decides which waypoints may serve it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

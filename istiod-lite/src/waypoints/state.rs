@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Gateways of this class are waypoints.
-pub(super) const CLASS: &str = "istio-waypoint";
+pub(super) const CLASS: &str = wellknown::WAYPOINT_CLASS;
 /// What our way to make waypoints is counted as among Istio's: Gateways that ask for a later one are not ours.
 const VERSION: u32 = 5;
 

@@ -42,7 +42,7 @@ impl Index {
     }
 
     /// The waypoint of a subject that all clients see.
-    pub(super) fn bind(
+    pub(in crate::index) fn bind(
         &self,
         choice: &Choice,
         object: &NamespacedName,

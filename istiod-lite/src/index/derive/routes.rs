@@ -103,6 +103,7 @@ impl Index {
         if id.kind == Kind::VirtualService {
             derived.conditions = self
                 .virtual_conditions(id, &unresolved)
+                .map(|condition| self.with_unrouted_hosts(id, condition))
                 .into_iter()
                 .collect();
         }

@@ -320,7 +320,7 @@ impl Index {
             }
         };
         Some(Derived {
-            conditions: vec![condition],
+            conditions: vec![self.with_unreached_host(rule.host.as_ref(), condition)],
             ..Derived::default()
         })
     }

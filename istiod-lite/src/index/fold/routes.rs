@@ -87,6 +87,7 @@ impl Index {
                 Reference::Service { name, .. } => {
                     change.apply(&mut self.world.routes_by_service, name, id);
                     let host = self.mesh.hostname(&name.namespace, &name.name);
+                    self.mark_rules_of(&host);
                     self.alias_targets(&host).cloned().collect()
                 }
                 Reference::Host { host, .. } | Reference::Named { host, .. } => {
@@ -96,6 +97,7 @@ impl Index {
             };
             for host in &hosts {
                 change.apply(&mut self.world.routes_by_host, host, id);
+                self.mark_rules_of(host);
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::{
     index::hosts::Claimants,
     translate::{
         destination_rule::DestinationRule,
-        route::{Host, closeness, names_of},
+        route::{Host, ParentKey, closeness, names_of},
     },
 };
 
@@ -117,6 +117,33 @@ impl Index {
         let users = self.users.get(waypoint).into_iter().flatten();
         self.dirty.extend(users.cloned());
         self.dirty.insert(Subject::Waypoint(waypoint.clone()));
+    }
+
+    /// Marks the conditions of the DestinationRules for exactly this host.
+    pub(super) fn mark_rules_of(&mut self, host: &str) {
+        let rules = self.world.rules_by_host.get(host).into_iter().flatten();
+        self.dirty.extend(rules.cloned().map(Subject::Rule));
+    }
+
+    /// Marks the conditions of the VirtualServices and DestinationRules whose host may have gained or lost a waypoint.
+    pub(in crate::index) fn mark_host_conditions(&mut self) {
+        if self.world.rules_by_host.is_empty() && self.world.routes_of_host.is_empty() {
+            return;
+        }
+        let mut hosts = self.dirty_hosts.clone();
+        for subject in &self.dirty {
+            let parent = match subject {
+                Subject::Service(name) => ParentKey::Service(name.clone()),
+                Subject::Entry(name) => ParentKey::Entry(name.clone()),
+                _ => continue,
+            };
+            hosts.extend(self.names_led_to(&parent));
+        }
+        for host in &hosts {
+            self.mark_rules_of(host);
+            let routes = self.world.routes_of_host.get(host).into_iter().flatten();
+            self.dirty.extend(routes.cloned().map(Subject::Route));
+        }
     }
 
     /// Marks whatever has a host of this name.

@@ -1,0 +1,104 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Mistakes that show in one object alone and change nothing in the mesh: a label in the wrong place, a misspelt
+//! dataplane mode, a kind that is not served.
+
+use cluster::{Kind, Object};
+
+use super::Problem;
+use crate::wellknown;
+
+const LABELS: [&str; 11] = [
+    wellknown::DATAPLANE_MODE,
+    wellknown::USE_WAYPOINT,
+    wellknown::USE_WAYPOINT_NAMESPACE,
+    wellknown::CANARY_WAYPOINT,
+    wellknown::CANARY_WAYPOINT_NAMESPACE,
+    wellknown::INGRESS_USE_WAYPOINT,
+    wellknown::WAYPOINT_FOR,
+    wellknown::TUNNEL,
+    wellknown::NETWORK,
+    wellknown::AUTO_ALLOCATE,
+    wellknown::WORKLOAD_NAME[0],
+];
+
+const ANNOTATIONS: [&str; 13] = [
+    wellknown::CANARY_WEIGHT,
+    wellknown::INBOUND_BINDING,
+    wellknown::GATEWAY_SERVICE_ACCOUNT,
+    wellknown::GATEWAY_NAME_OVERRIDE,
+    wellknown::SERVICE_TYPE,
+    wellknown::TRAFFIC_DISTRIBUTION,
+    wellknown::CONNECT_STRATEGY,
+    wellknown::EXPLAIN_POLICIES,
+    wellknown::TRUSTED_GATEWAYS,
+    wellknown::RATE_LIMIT,
+    wellknown::DRY_RUN,
+    "ambient.istio.io/bypass-inbound-capture",
+    "ambient.istio.io/dns-capture",
+];
+
+/// What to say of an object of a kind that has no effect in this mesh.
+pub fn unserved(kind: Kind) -> Option<&'static str> {
+    Some(match kind {
+        Kind::EnvoyFilter => "has no effect: Culvert's proxies are not Envoy",
+        Kind::IstioGateway => NO_INGRESS,
+        Kind::Sidecar => "has no effect: Culvert has no sidecars",
+        Kind::ProxyConfig => {
+            "has no effect; configure a waypoint with its Gateway's infrastructure.parametersRef"
+        }
+        Kind::WorkloadGroup => "has no effect: Culvert does not register virtual machines",
+        Kind::TrafficExtension => "has no effect: Culvert's waypoint runs no extensions",
+        _ => return None,
+    })
+}
+
+/// What to say of an ingress or egress gateway of Istio's.
+pub const NO_INGRESS: &str = "Culvert has no ingress or egress gateway; this one needs istiod";
+
+/// The path of a label, as manifest lines are looked up.
+pub fn label_field(key: &str) -> String {
+    format!("metadata.labels[{key:?}]")
+}
+
+/// The mistakes of one object.
+pub fn of(object: &Object) -> Vec<Problem> {
+    if let Some(reason) = unserved(object.kind()) {
+        return vec![Problem::new("kind", reason)];
+    }
+    // These carry copies of other objects' metadata, and the mesh reads none of it.
+    if matches!(
+        object.kind(),
+        Kind::ServiceAccount
+            | Kind::ConfigMap
+            | Kind::Deployment
+            | Kind::HorizontalPodAutoscaler
+            | Kind::PodDisruptionBudget
+            | Kind::EndpointSlice
+    ) {
+        return Vec::new();
+    }
+    let (labels, annotations) = (object.labels(), object.annotations());
+    let mut found = Vec::new();
+    for key in labels.keys() {
+        if ANNOTATIONS.contains(&key.as_str()) && !annotations.contains_key(key) {
+            let reason = "has no effect as a label: move it to metadata.annotations";
+            found.push(Problem::new(label_field(key), reason));
+        }
+    }
+    for key in annotations.keys() {
+        if LABELS.contains(&key.as_str()) && !labels.contains_key(key) {
+            let reason = "has no effect as an annotation: move it to metadata.labels";
+            found.push(Problem::new(
+                format!("metadata.annotations[{key:?}]"),
+                reason,
+            ));
+        }
+    }
+    if let Some(mode) = labels.get(wellknown::DATAPLANE_MODE)
+        && !["ambient", "none"].contains(&mode.as_str())
+    {
+        let reason = format!("{mode:?} is neither ambient nor none, and has no effect");
+        found.push(Problem::new(label_field(wellknown::DATAPLANE_MODE), reason));
+    }
+    found
+}

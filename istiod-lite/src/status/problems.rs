@@ -1,0 +1,79 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Conditions as problems: which conditions are negative, and what they add to an object's known problems.
+
+use std::collections::HashSet;
+
+use super::{
+    ADDRESS_CONFLICT, CANARY_UNUSED, Condition, PROXY_REJECTED, UNKNOWN_FIELDS, Verdict,
+    WAYPOINT_BOUND, WAYPOINT_MISSING, policies::ZTUNNELS_DIFFER, routes,
+};
+use crate::{
+    facts::{Problem, mistakes::label_field},
+    wellknown,
+};
+
+impl Condition {
+    /// Whether it says that the object does not work as written.
+    pub fn is_negative(&self) -> bool {
+        match self.kind {
+            ADDRESS_CONFLICT
+            | PROXY_REJECTED
+            | UNKNOWN_FIELDS
+            | WAYPOINT_MISSING
+            | ZTUNNELS_DIFFER
+            | routes::PARTIALLY_INVALID => self.verdict == Verdict::True,
+            routes::RESOLVED_WAYPOINTS => self.message.ends_with(routes::NOT_FOLLOWED),
+            WAYPOINT_BOUND if self.message.contains(CANARY_UNUSED) => true,
+            _ => {
+                self.verdict == Verdict::False
+                    || matches!(self.reason, "PartiallyInvalid" | "UnsupportedValue")
+            }
+        }
+    }
+
+    /// The field that a message is about where it names none.
+    fn field(&self) -> String {
+        match self.kind {
+            WAYPOINT_BOUND => label_field(wellknown::USE_WAYPOINT),
+            routes::RESOLVED_WAYPOINTS => "spec.parentRefs".to_owned(),
+            _ => "spec".to_owned(),
+        }
+    }
+}
+
+/// Adds what the negative conditions say to an object's problems. A message is a list of clauses, of which many repeat
+/// a problem or another condition; those are left out.
+pub fn add<'c>(problems: &mut Vec<Problem>, conditions: impl IntoIterator<Item = &'c Condition>) {
+    let clauses = problems.iter().flat_map(|one| one.reason.split("; "));
+    let mut known: HashSet<String> = clauses.map(|clause| cause(clause).to_owned()).collect();
+    for condition in conditions.into_iter().filter(|one| one.is_negative()) {
+        let first = problems.len();
+        let mut continues = false;
+        let mut added = Vec::new();
+        for clause in condition.message.split("; ") {
+            let is_count = clause.starts_with("and ") && clause.ends_with(" more");
+            if known.contains(cause(clause)) || (is_count && problems.len() == first) {
+                continues = false;
+                continue;
+            }
+            added.push(cause(clause).to_owned());
+            let named = clause.split_once(": ").filter(|(field, _)| is_field(field));
+            match (named, problems.last_mut().filter(|_| continues)) {
+                (Some((field, reason)), _) => problems.push(Problem::new(field, reason)),
+                (None, Some(last)) => last.reason = format!("{}; {clause}", last.reason),
+                (None, None) => problems.push(Problem::new(condition.field(), clause)),
+            }
+            continues = true;
+        }
+        known.extend(added);
+    }
+}
+
+/// A clause without the fields and headings before it.
+fn cause(clause: &str) -> &str {
+    clause.rsplit(": ").next().unwrap_or(clause)
+}
+
+fn is_field(text: &str) -> bool {
+    (text.starts_with("spec") || text.starts_with("metadata")) && !text.contains(' ')
+}
