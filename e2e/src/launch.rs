@@ -16,6 +16,8 @@ use rustix::thread::{CapabilitySet, CapabilitySets};
 
 use crate::lab::cgroups;
 use crate::namespaces::{join_network, resolve_by};
+use crate::state::read_json;
+use crate::view::View;
 
 /// How a program of the lab is started.
 #[derive(Debug, Clone, clap::Args)]
@@ -29,6 +31,9 @@ pub struct Launch {
     /// Cgroup to run in
     #[arg(long)]
     pub cgroup: Option<PathBuf>,
+    /// File with the view of the container to run in
+    #[arg(long)]
+    pub view: Option<PathBuf>,
     /// Capabilities to keep, as NET_ADMIN,SYS_ADMIN; `none` drops all; absent keeps what the lab has
     #[arg(long)]
     pub capabilities: Option<String>,
@@ -55,6 +60,9 @@ impl Launch {
         if let Some(cgroup) = surroundings.cgroup {
             command.arg("--cgroup").arg(cgroup);
         }
+        if let Some(view) = surroundings.view {
+            command.arg("--view").arg(view);
+        }
         if let Grant::Exactly(capabilities) = grant {
             command.arg("--capabilities").arg(spell(*capabilities));
         }
@@ -73,14 +81,36 @@ impl Launch {
         if let Some(file) = &self.resolv_conf {
             resolve_by(file)?;
         }
+        let (program, arguments) = self.command.split_first().context("no program given")?;
+        let mut command = Command::new(program);
+        if let Some(file) = &self.view {
+            let is_e2e = std::env::current_exe().is_ok_and(|own| own == *program);
+            let view: View = read_json(file)?;
+            view.enter()?;
+            // A volume may cover the folder of this program.
+            if is_e2e && !Path::new(program).exists() {
+                command = Command::new("/proc/self/exe");
+            }
+            command.envs(view.environment);
+        }
+        adopt_terminal();
         if let Some(names) = &self.capabilities {
             keep_only(parse(names)?)?;
         }
         set_parent_process_death_signal(Some(Signal::KILL))
             .context("cannot tie the program to its parent")?;
-        let (program, arguments) = self.command.split_first().context("no program given")?;
-        let error = Command::new(program).args(arguments).exec();
+        let error = command.args(arguments).exec();
         Err(error).with_context(|| format!("cannot run {}", Path::new(program).display()))
+    }
+}
+
+/// Makes standard input the controlling terminal, if it is a terminal that no session has yet.
+fn adopt_terminal() {
+    let input = std::io::stdin();
+    if std::io::IsTerminal::is_terminal(&input) && nix::sys::termios::tcgetsid(&input).is_err() {
+        let adopted =
+            rustix::process::setsid().and_then(|_| rustix::process::ioctl_tiocsctty(&input));
+        let _runs_without_job_control = adopted;
     }
 }
 
@@ -90,6 +120,8 @@ pub struct Surroundings<'a> {
     pub netns: Option<&'a Path>,
     pub resolv_conf: Option<&'a Path>,
     pub cgroup: Option<&'a Path>,
+    /// The file of a container's [`View`].
+    pub view: Option<&'a Path>,
 }
 
 /// The capabilities a program runs with.

@@ -1,8 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Containers as processes: which program an image stands for, with which environment, capabilities and log.
-//!
-//! There are no image files. An image named `culvert/…` stands for a program that the lab has; a container's `args`,
-//! `env` and `securityContext.capabilities` mean what they mean in a cluster.
+//! Containers as processes: the lab's own programs, and how a process is started with its capabilities and log.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,9 +8,9 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail};
 use cluster::k8s_openapi::api::core::v1::Container;
-use cluster::kinds::Pod;
 use tokio::process::{Child, Command};
 
+use crate::lab::variables::Variables;
 use crate::launch::{Grant, Launch, Surroundings};
 
 /// Where the programs lie.
@@ -34,6 +31,23 @@ impl Programs {
             Some(runtime) => Ok(runtime.join("cni")),
             None => self.of_mesh("redirect-cni"),
         }
+    }
+
+    /// The program and first arguments that an image `culvert/…` stands for, in any version.
+    pub fn of_image(&self, image: &str) -> Result<Option<(PathBuf, &'static [&'static str])>> {
+        let name = image.split_once(':').map_or(image, |(name, _version)| name);
+        let arguments: &[&str] = match name.strip_prefix("culvert/") {
+            Some("app") => &["serve"],
+            Some("load") => &["traffic", "load", "--forever"],
+            Some("client") => &["traffic"],
+            Some("native") => &["native", "serve"],
+            Some("gateway") => &["gateway"],
+            Some(name @ ("ztunnel" | "waypoint" | "redirect")) => {
+                return Ok(Some((self.of_mesh(name)?, &[])));
+            }
+            _ => return Ok(None),
+        };
+        Ok(Some((self.executable.clone(), arguments)))
     }
 
     /// A program of the mesh.
@@ -60,12 +74,24 @@ pub struct Process {
     pub resolv_conf: Option<PathBuf>,
     /// What tells whose process it is, where the lab can make one.
     pub cgroup: Option<PathBuf>,
+    /// The file of the [`crate::view::View`] that it runs in.
+    pub view: Option<PathBuf>,
 }
 
-/// Words that a container may use as `$(NAME)` in its arguments and environment.
-pub type Variables = BTreeMap<String, String>;
-
 impl Process {
+    /// A program with an empty environment, in the lab's own surroundings.
+    pub fn new(program: PathBuf, arguments: Vec<String>, grant: Grant) -> Self {
+        Self {
+            program,
+            arguments,
+            environment: BTreeMap::new(),
+            grant,
+            resolv_conf: None,
+            cgroup: None,
+            view: None,
+        }
+    }
+
     /// A container that the program `container` in the folder `runtime` sets up from the pod's manifest.
     pub fn of_runtime(
         runtime: &Path,
@@ -73,99 +99,11 @@ impl Process {
         container: &Container,
         variables: &Variables,
     ) -> Self {
+        let arguments = vec![manifest.display().to_string(), container.name.clone()];
         Self {
-            program: runtime.join("container"),
-            arguments: vec![manifest.display().to_string(), container.name.clone()],
             environment: variables.clone(),
-            grant: Grant::Everything,
-            resolv_conf: None,
-            cgroup: None,
+            ..Self::new(runtime.join("container"), arguments, Grant::Everything)
         }
-    }
-
-    /// Reads a container's specification. `variables` are what the kubelet knows and the lab adds.
-    pub fn of_container(
-        pod: &Pod,
-        container: &Container,
-        programs: &Programs,
-        variables: &Variables,
-    ) -> Result<Self> {
-        let image = container.image.as_deref().unwrap_or_default();
-        // There is one version of each.
-        let name = image.split_once(':').map_or(image, |(name, _version)| name);
-        let (program, first) = match name {
-            "culvert/app" => (programs.executable.clone(), vec!["serve".to_owned()]),
-            "culvert/load" => (
-                programs.executable.clone(),
-                vec![
-                    "traffic".to_owned(),
-                    "load".to_owned(),
-                    "--forever".to_owned(),
-                ],
-            ),
-            "culvert/client" => (programs.executable.clone(), vec!["traffic".to_owned()]),
-            "culvert/native" => (
-                programs.executable.clone(),
-                vec!["native".to_owned(), "serve".to_owned()],
-            ),
-            "culvert/gateway" => (programs.executable.clone(), vec!["gateway".to_owned()]),
-            "culvert/ztunnel" => (programs.of_mesh("ztunnel")?, vec![]),
-            "culvert/waypoint" => (programs.of_mesh("waypoint")?, vec![]),
-            "culvert/redirect" => (programs.of_mesh("redirect")?, vec![]),
-            _ => bail!(
-                "container {}: image `{image}`: the lab has culvert/app, culvert/client, culvert/load, culvert/gateway, culvert/native, culvert/ztunnel, culvert/waypoint and culvert/redirect",
-                container.name
-            ),
-        };
-        let mut known = variables.clone();
-        let mut environment = BTreeMap::new();
-        let volumes = known.get("LAB_VOLUMES").cloned().unwrap_or_default();
-        let found = |text: String| mounted(text, container, &volumes);
-        for variable in container.env.iter().flatten() {
-            let value = match (&variable.value, &variable.value_from) {
-                (Some(text), _) => expand(text, &known),
-                (None, Some(source)) => {
-                    let path = source
-                        .field_ref
-                        .as_ref()
-                        .map(|field| field.field_path.as_str())
-                        .unwrap_or_default();
-                    field(pod, path, &known).with_context(|| {
-                        format!("container {}: env {}", container.name, variable.name)
-                    })?
-                }
-                (None, None) => String::new(),
-            };
-            let value = found(value);
-            known.insert(variable.name.clone(), value.clone());
-            environment.insert(variable.name.clone(), value);
-        }
-        let arguments = container
-            .command
-            .iter()
-            .flatten()
-            .chain(container.args.iter().flatten());
-        let granted = container
-            .security_context
-            .as_ref()
-            .and_then(|context| context.capabilities.clone())
-            .unwrap_or_default();
-        let grant = Grant::from_security_context(
-            &granted.add.unwrap_or_default(),
-            &granted.drop.unwrap_or_default(),
-        )
-        .with_context(|| format!("container {}", container.name))?;
-        Ok(Self {
-            program,
-            arguments: first
-                .into_iter()
-                .chain(arguments.map(|argument| found(expand(argument, &known))))
-                .collect(),
-            environment,
-            grant,
-            resolv_conf: None,
-            cgroup: None,
-        })
     }
 
     /// Starts the process in a network namespace; what it prints goes to the log file.
@@ -182,6 +120,7 @@ impl Process {
                 netns: Some(netns),
                 resolv_conf: self.resolv_conf.as_deref(),
                 cgroup: self.cgroup.as_deref(),
+                view: self.view.as_deref(),
             },
             &self.grant,
             &self.program,
@@ -191,6 +130,10 @@ impl Process {
             .env_clear()
             .env("PATH", "/usr/local/bin:/usr/bin:/bin")
             .envs(&self.environment);
+        if self.view.is_some() {
+            // A group of its own, by which its children are ended with it.
+            command.current_dir("/").process_group(0);
+        }
         command
             .stdin(Stdio::null())
             .stdout(out)
@@ -202,67 +145,6 @@ impl Process {
     }
 }
 
-/// Replaces `$(NAME)`; `$$(` stands for itself and an unknown name stays as it is, as in Kubernetes.
-fn expand(text: &str, known: &Variables) -> String {
-    let mut result = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        result.push_str(&rest[..at]);
-        rest = &rest[at..];
-        if let Some(after) = rest.strip_prefix("$$") {
-            result.push('$');
-            rest = after;
-        } else if let Some((name, after)) = rest
-            .strip_prefix("$(")
-            .and_then(|inner| inner.split_once(')'))
-        {
-            match known.get(name) {
-                Some(value) => result.push_str(value),
-                None => result.push_str(&rest[..name.len() + 3]),
-            }
-            rest = after;
-        } else {
-            result.push('$');
-            rest = &rest[1..];
-        }
-    }
-    result + rest
-}
-
-/// Where a path below one of a container's mounts lies, as there are no mounts; any other text stays as it is.
-fn mounted(text: String, container: &Container, volumes: &str) -> String {
-    let mounts = container.volume_mounts.iter().flatten();
-    let below = mounts.filter_map(|mount| {
-        let rest = text.strip_prefix(mount.mount_path.trim_end_matches('/'))?;
-        let path = || {
-            (
-                mount.mount_path.len(),
-                format!("{volumes}/{}{rest}", mount.name),
-            )
-        };
-        (rest.is_empty() || rest.starts_with('/')).then(path)
-    });
-    // Of two mounts the inner one.
-    let found = below.max_by_key(|(length, _)| *length);
-    found.map_or(text.clone(), |(_, path)| path)
-}
-
-/// The downward API, as far as the lab's pods use it.
-fn field(pod: &Pod, path: &str, known: &Variables) -> Result<String> {
-    let spec = pod.spec.as_ref();
-    let text = match path {
-        "metadata.name" => pod.metadata.name.clone(),
-        "metadata.namespace" => pod.metadata.namespace.clone(),
-        "metadata.uid" => pod.metadata.uid.clone(),
-        "spec.nodeName" => spec.and_then(|spec| spec.node_name.clone()),
-        "spec.serviceAccountName" => spec.and_then(|spec| spec.service_account_name.clone()),
-        "status.podIP" => known.get("LAB_POD_IP").cloned(),
-        "status.hostIP" => known.get("LAB_HOST_IP").cloned(),
-        other => bail!("fieldPath `{other}` is not one the lab fills in"),
-    };
-    text.with_context(|| format!("the pod has no {path}"))
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::Value;
@@ -270,45 +152,6 @@ mod tests {
     use super::*;
     use crate::topology::Cluster;
     use crate::{deploy, manifests};
-
-    #[test]
-    fn variables_are_expanded_as_kubernetes_does() {
-        let known = Variables::from([("A".to_owned(), "1".to_owned())]);
-        for (text, expected) in [
-            ("x$(A)y", "x1y"),
-            ("$(B)", "$(B)"),
-            ("$$(A)", "$(A)"),
-            ("a$", "a$"),
-            ("$(A", "$(A"),
-            ("", ""),
-        ] {
-            assert_eq!(expand(text, &known), expected, "{text}");
-        }
-    }
-
-    #[test]
-    fn paths_below_mounts_lead_into_volumes() {
-        let container: Container = serde_json::from_value(serde_json::json!({
-            "name": "app", "volumeMounts": [
-                {"name": "outer", "mountPath": "/run/secrets"},
-                {"name": "inner", "mountPath": "/run/secrets/tokens/"},
-            ],
-        }))
-        .unwrap();
-        for (text, expected) in [
-            ("/run/secrets/a.pem", "/v/outer/a.pem"),
-            ("/run/secrets/tokens/b", "/v/inner/b"),
-            ("/run/secrets", "/v/outer"),
-            ("/run/secretsandmore", "/run/secretsandmore"),
-            ("a /run/secrets/b", "a /run/secrets/b"),
-        ] {
-            assert_eq!(
-                mounted(text.to_owned(), &container, "/v"),
-                expected,
-                "{text}"
-            );
-        }
-    }
 
     /// What the containers of an image are granted, each time it runs.
     fn grants(objects: &[Value], image: &str) -> Vec<Grant> {

@@ -40,6 +40,7 @@ impl ControlPlane {
             grant: GRANT,
             resolv_conf: None,
             cgroup: None,
+            view: None,
         };
         let stop = CancellationToken::new();
         let supervisor =

@@ -9,9 +9,11 @@
 //! ([`crate::lab::objects`]). A scheduler's part is played here as well: a pod of an API server that nobody has put
 //! anywhere goes to the node with the fewest. Knows nothing of the mesh: its daemons are pods like others.
 
+mod plan;
 mod pod;
 mod reboot;
 mod running;
+mod stand_in;
 mod upgrade;
 
 use std::cell::{Cell, RefCell};
@@ -70,6 +72,8 @@ struct Shared {
     runtimes: BTreeMap<Node, Runtime>,
     namespaces: BTreeMap<Node, Netns>,
     workers: RefCell<HashMap<PodName, Worker>>,
+    /// For the ports of stand-ins.
+    services: RefCell<HashMap<ObjectKey, Arc<cluster::kinds::Service>>>,
     /// The whole lab ends: nothing is worth waiting for.
     ending: Cell<bool>,
     /// What is to run again once the power is back.
@@ -116,6 +120,7 @@ impl Kubelet {
             runtimes,
             namespaces,
             workers: RefCell::default(),
+            services: RefCell::default(),
             ending: Cell::new(false),
             without_power: RefCell::default(),
             tally,
@@ -193,6 +198,7 @@ async fn watch_pods(mut source: cluster::Source, shared: Rc<Shared>) {
         // Names first: the tokens of pods in the same batch need them.
         for event in batch.events.iter() {
             shared.objects.learn(&event);
+            shared.learn_service(&event);
         }
         for event in batch.events {
             match event {
@@ -207,6 +213,17 @@ async fn watch_pods(mut source: cluster::Source, shared: Rc<Shared>) {
 }
 
 impl Shared {
+    fn learn_service(&self, event: &Event) {
+        let mut services = self.services.borrow_mut();
+        match event {
+            Event::Applied(object @ Object::Service(service)) => {
+                services.insert(object.key(), service.clone())
+            }
+            Event::Deleted(key) => services.remove(key),
+            Event::Applied(_) => None,
+        };
+    }
+
     async fn applied(self: &Rc<Self>, pod: Arc<Pod>) {
         let Some(name) = name_of(&pod) else { return };
         let uid = pod.metadata.uid.clone().unwrap_or_default();
@@ -225,6 +242,9 @@ impl Shared {
         if leaving {
             let (shared, name) = (self.clone(), name.clone());
             tokio::task::spawn_local(async move { shared.finalize(&name, &uid).await });
+            return;
+        }
+        if name == crate::lab::mirror::name() {
             return;
         }
         let wanted = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());

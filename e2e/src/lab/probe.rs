@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Readiness probes, made from the node as a kubelet makes them.
+//! Readiness probes, made from the node as a kubelet makes them. An HTTPS or gRPC probe only connects.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -51,7 +51,14 @@ impl Check {
             };
             u16::try_from(number).context("readinessProbe: port out of range")
         };
+        if let Some(grpc) = &probe.grpc {
+            let port = number(&IntOrString::Int(grpc.port))?;
+            return Ok(Self::Tcp { port });
+        }
         Ok(match (&probe.http_get, &probe.tcp_socket) {
+            (Some(get), _) if get.scheme.as_deref() == Some("HTTPS") => Self::Tcp {
+                port: number(&get.port)?,
+            },
             (Some(get), _) => Self::Http {
                 host: get
                     .host

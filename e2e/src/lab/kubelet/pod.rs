@@ -2,10 +2,11 @@
 //! One pod's life on its node: sandbox, containers, probes, status, end.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use cluster::Partial;
@@ -16,18 +17,19 @@ use nix::unistd::Pid;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::Shared;
-use super::running::{Backoff, FIRST_BACKOFF, LONGEST_BACKOFF, Running};
-use crate::lab::container::{Process, Variables};
+use super::plan::Plan;
+use super::running::{FIRST_BACKOFF, LONGEST_BACKOFF, Role, Running};
+use super::{Shared, stand_in};
 use crate::lab::objects::Holder;
-use crate::lab::probe::{self, Check};
+use crate::lab::probe;
 use crate::lab::progress;
 use crate::lab::sandbox::Sandbox;
+use crate::lab::variables::Variables;
 use crate::lab::volumes::{Volume, volumes};
 use crate::manifests::now;
 use crate::state::{Phase, PodRecord, write_json};
 use crate::tokens::Named;
-use crate::topology::{CONTROL_PLANE_PORT, Node, Place, PodName, SYSTEM_NAMESPACE};
+use crate::topology::{CONTROL_PLANE_PORT, Node, Place, PodName};
 
 /// One pod from its first sandbox to its removal.
 pub(super) struct PodLife {
@@ -66,17 +68,9 @@ impl PodLife {
             return;
         };
         let mut containers = Vec::new();
-        let volumes = volumes(&self.pod, &self.folder());
         let running = async {
-            let pod = self.mount(&ground, &volumes).await;
-            match self.prepare(&ground, &pod) {
-                Ok(prepared) => containers = prepared,
-                Err(error) => {
-                    let why = Some(format!("{error:#}"));
-                    self.report(Some(&ground), &[], Phase::Failed, why).await;
-                    return std::future::pending().await;
-                }
-            }
+            let (pod, volumes);
+            (pod, volumes, containers) = self.prepare(&ground).await;
             tokio::select! {
                 () = self.run(&ground, &pod, &mut containers) => {}
                 () = self.renew(&volumes) => {}
@@ -89,13 +83,13 @@ impl PodLife {
         self.end(ground, containers).await;
     }
 
-    /// Fills the volumes. What they are made of may be about to be made, as a namespace's roots are: it is waited for.
-    /// Gives the pod back with its mounts.
-    async fn mount(&self, ground: &Ground, volumes: &[Volume]) -> Arc<Pod> {
+    /// Fills the volumes and plans the containers. The pod stays pending until all that they name exists: it may be about
+    /// to be made, and the controller of a failed pod would replace it without end.
+    async fn prepare(&self, ground: &Ground) -> (Arc<Pod>, Vec<Volume>, Vec<Running>) {
         let mut backoff = FIRST_BACKOFF;
         loop {
-            let why = match self.fill(volumes).await {
-                Ok(pod) => return pod,
+            let why = match self.try_prepare(ground).await {
+                Ok(prepared) => return prepared,
                 Err(error) => Some(format!("{error:#}")),
             };
             self.report(Some(ground), &[], Phase::Pending, why).await;
@@ -104,16 +98,45 @@ impl PodLife {
         }
     }
 
-    async fn fill(&self, volumes: &[Volume]) -> Result<Arc<Pod>> {
+    /// Makes the pod's folder, without the files of an earlier pod of the same name.
+    fn claim_folder(&self) -> Result<()> {
+        let owner = self.folder().join(".uid");
+        if std::fs::read_to_string(&owner).is_ok_and(|uid| uid != self.uid) {
+            std::fs::remove_dir_all(self.folder()).context("an earlier pod's volumes")?;
+        }
         crate::environment::private_directory(&self.folder())?;
+        std::fs::write(owner, &self.uid).context("the pod's folder")
+    }
+
+    async fn try_prepare(&self, ground: &Ground) -> Result<(Arc<Pod>, Vec<Volume>, Vec<Running>)> {
+        let pod = self
+            .shared
+            .objects
+            .whole(&self.pod, &self.name.key())
+            .await?;
+        self.claim_folder()?;
         if let Some(kubeconfig) = self.shared.objects.kubeconfig(&self.api_token()) {
             write_json(&self.kubeconfig(), &kubeconfig)?;
         }
         let holder = self.holder();
-        for volume in volumes {
+        let variables = self.variables(ground);
+        let volumes = volumes(&pod, &self.folder(), &variables)?;
+        for volume in &volumes {
             volume.write(&self.shared.objects, &holder).await?;
         }
-        self.shared.objects.whole(&self.pod, &self.name.key()).await
+        let plan = Plan {
+            shared: &self.shared,
+            pod: &pod,
+            spec: pod.spec.as_ref().context("the pod has no spec")?,
+            name: &self.name,
+            node: self.node,
+            folder: self.folder(),
+            variables,
+            resolv_conf: self.resolv_conf()?,
+            cgroup: self.shared.cgroups.of_pod(self.own_uid()),
+        };
+        let containers = plan.containers().await?;
+        Ok((pod, volumes, containers))
     }
 
     /// How the API server is reached by what runs in the pod, with the token of a volume `api` ...
@@ -173,54 +196,6 @@ impl PodLife {
             .unwrap_or(false)
     }
 
-    fn prepare(&self, ground: &Ground, pod: &Pod) -> Result<Vec<Running>> {
-        let spec = pod.spec.as_ref().context("the pod has no spec")?;
-        let variables = self.variables(ground);
-        let resolv_conf = self.resolv_conf()?;
-        let cgroup = self.shared.cgroups.of_pod(self.own_uid());
-        let mut containers = Vec::new();
-        for container in &spec.containers {
-            let programs = &self.shared.programs;
-            let process = match &programs.runtime {
-                Some(runtime) if self.name.namespace == SYSTEM_NAMESPACE => {
-                    let manifest = self.folder().join("pod.json");
-                    write_json(&manifest, pod)?;
-                    Process::of_runtime(runtime, &manifest, container, &variables)
-                }
-                _ => Process::of_container(pod, container, programs, &variables)?,
-            };
-            let process = Process {
-                resolv_conf: resolv_conf.clone(),
-                cgroup: cgroup.clone(),
-                ..process
-            };
-            let log = if spec.containers.len() == 1 {
-                self.name.slug()
-            } else {
-                format!("{}_{}", self.name.slug(), container.name)
-            };
-            containers.push(Running {
-                name: container.name.clone(),
-                process,
-                check: Check::of_readiness(container)?,
-                log: self.shared.state.log(&log),
-                held_down: self.shared.state.held_down(&self.name.slug()),
-                upgrade_order: self.shared.state.upgrade_order(&self.name.slug()),
-                carried_out: false,
-                child: None,
-                relieved: Vec::new(),
-                restarts: 0,
-                start: Backoff {
-                    not_before: Instant::now(),
-                    delay: FIRST_BACKOFF,
-                },
-                ready: false,
-                succeeded: false,
-            });
-        }
-        Ok(containers)
-    }
-
     /// Pods on the node's network resolve names as it does.
     fn resolv_conf(&self) -> Result<Option<PathBuf>> {
         if self.host_network() {
@@ -253,7 +228,7 @@ impl PodLife {
         }
     }
 
-    /// What `$(…)` may stand for in a container of the lab, as there are no mounts.
+    /// What `$(…)` may stand for in a container of the lab.
     fn variables(&self, ground: &Ground) -> Variables {
         let addresses = self.addresses(Some(ground));
         let state = &self.shared.state;
@@ -296,14 +271,14 @@ impl PodLife {
     }
 
     async fn renew_one(&self, volume: &Volume, holder: &Holder) {
-        let mut pause = volume.renew_after();
-        loop {
+        let mut next = volume.renew_after();
+        while let Some(pause) = next {
             tokio::time::sleep(pause).await;
-            pause = match volume.write(&self.shared.objects, holder).await {
+            next = match volume.write(&self.shared.objects, holder).await {
                 Ok(()) => volume.renew_after(),
                 Err(error) => {
                     progress(format!("{}: cannot renew a volume: {error:#}", self.name));
-                    LONGEST_BACKOFF
+                    Some(LONGEST_BACKOFF)
                 }
             };
         }
@@ -321,39 +296,64 @@ impl PodLife {
             Ground::Own(sandbox) => sandbox.addresses.v4,
         };
         let netns = self.netns(ground);
-        let mut complaint = None;
+        let programs = &self.shared.programs;
         let mut written = true;
         loop {
             let mut changed = false;
+            let mut complaint = None;
+            self.assign_ports(containers).await;
             for container in containers.iter_mut() {
-                changed |= container.keep_running(&self.shared.programs, &netns, &mut complaint);
+                changed |= container.keep_running(programs, &netns, policy);
+                if container.role == Role::Init {
+                    container.ready = container.finished && !container.has_failed();
+                    if container.ready {
+                        continue;
+                    }
+                    complaint = Some(format!(
+                        "init container {}: {}",
+                        container.name,
+                        container.why_not_ready()
+                    ));
+                    break;
+                }
                 let limit = if container.ready {
                     probe::READY_TIMEOUT
                 } else {
                     probe::TIMEOUT
                 };
                 let answer = match container.child {
-                    Some(_) => container.check.ask(node, address.into(), limit).await,
-                    None => Err("not running".into()),
+                    Some(_) => {
+                        let answer = container.check.ask(node, address.into(), limit).await;
+                        answer.and(container.run_probe(programs, &netns).await)
+                    }
+                    None => Err(container.why_not_ready()),
                 };
                 changed |= container.ready != answer.is_ok();
                 container.ready = answer.is_ok();
-                complaint = answer
+                let why = answer
                     .err()
                     .map(|why| format!("container {}: {why}", container.name));
+                complaint = complaint.or(why);
             }
-            if policy == Some("OnFailure") && containers.iter().all(|container| container.succeeded)
-            {
-                self.report(Some(ground), containers, Phase::Succeeded, None)
-                    .await;
+            let phase = phase(containers);
+            if matches!(phase, Phase::Succeeded | Phase::Failed) {
+                for container in containers.iter_mut() {
+                    container.kill().await;
+                }
+                let why = complaint.filter(|_| phase == Phase::Failed);
+                while !self
+                    .report(Some(ground), containers, phase, why.clone())
+                    .await
+                {
+                    tokio::time::sleep(LONGEST_BACKOFF).await;
+                }
                 return std::future::pending().await;
             }
             let ready = containers.iter().all(|container| container.ready);
             // What could not be written, as on a full disk, is written again.
             if changed || !ready || !written {
-                let why = complaint.clone();
                 written = self
-                    .report(Some(ground), containers, Phase::Running, why)
+                    .report(Some(ground), containers, phase, complaint)
                     .await;
             }
             if written {
@@ -365,6 +365,32 @@ impl PodLife {
                 PROBE_EVERY
             })
             .await;
+        }
+    }
+
+    /// Gives each stand-in the ports that it declares. The first also gets the target ports of the pod's Services that no
+    /// container declares, unless a real program without declared ports may be listening on them.
+    async fn assign_ports(&self, containers: &mut [Running]) {
+        if !containers.iter().any(|container| container.is_stand_in) {
+            return;
+        }
+        let real = containers
+            .iter()
+            .filter(|one| !one.is_stand_in && one.role != Role::Init);
+        let mut taken: BTreeSet<u16> = real.clone().flat_map(|one| one.ports.clone()).collect();
+        let mut undeclared = BTreeSet::new();
+        if real.clone().all(|container| !container.ports.is_empty()) {
+            let services = self.shared.services.borrow();
+            let ports = services
+                .values()
+                .map(|one| stand_in::target_ports(one, &self.pod));
+            undeclared.extend(ports.flatten());
+            undeclared.retain(|port| containers.iter().all(|one| !one.ports.contains(port)));
+        }
+        for container in containers.iter_mut().filter(|one| one.is_stand_in) {
+            let ports = &(&container.ports | &std::mem::take(&mut undeclared)) - &taken;
+            container.serve(&ports).await;
+            taken.extend(ports);
         }
     }
 
@@ -401,10 +427,9 @@ impl PodLife {
                 let _status = child.wait().await;
             }
         };
-        if tokio::time::timeout(grace, ends).await.is_err() {
-            for child in containers.iter_mut().flat_map(Running::children) {
-                let _already_gone = child.kill().await;
-            }
+        let _killed_below = tokio::time::timeout(grace, ends).await;
+        for container in &mut containers {
+            container.kill().await;
         }
         if let Ground::Own(sandbox) = &ground
             && !self.shared.ending.get()
@@ -426,8 +451,8 @@ impl PodLife {
         {
             progress(format!("{}: {error:#}", self.name));
         }
-        for child in containers.iter_mut().flat_map(Running::children) {
-            let _already_gone = child.kill().await;
+        for container in &mut containers {
+            container.kill().await;
         }
     }
 
@@ -456,7 +481,7 @@ impl PodLife {
     ) -> bool {
         let ready = !containers.is_empty() && containers.iter().all(|container| container.ready);
         let status = self
-            .say(self.status(ground, ready, phase, message.as_deref()))
+            .say(self.status(ground, containers, ready, phase, message.as_deref()))
             .await;
         if let Err(error) = &status {
             progress(format!("{}: cannot write its status: {error:#}", self.name));
@@ -479,6 +504,7 @@ impl PodLife {
     fn status(
         &self,
         ground: Option<&Ground>,
+        containers: &[Running],
         ready: bool,
         phase: Phase,
         message: Option<&str>,
@@ -497,12 +523,19 @@ impl PodLife {
             "hostIP": host.v4,
             "hostIPs": host.both().map(|ip| json!({"ip": ip})),
             "conditions": [
-                condition("Initialized", true),
+                condition("Initialized", containers.iter().all(|one| one.role != Role::Init || one.ready)),
                 condition("PodReadyToStartContainers", ground.is_some()),
                 condition("ContainersReady", ready),
                 condition("Ready", ready),
             ],
         });
+        let (main, init): (Vec<_>, Vec<_>) =
+            containers.iter().partition(|one| one.role == Role::Main);
+        for (field, list) in [("containerStatuses", main), ("initContainerStatuses", init)] {
+            if !list.is_empty() {
+                status[field] = list.into_iter().map(Running::status).collect();
+            }
+        }
         if let Some(addresses) = self.addresses(ground) {
             status["podIP"] = json!(addresses.v4);
             status["podIPs"] = json!(addresses.both().map(|ip| json!({"ip": ip})));
@@ -537,7 +570,11 @@ impl PodLife {
             netns: ground.map(|ground| self.netns(ground)).unwrap_or_default(),
             addresses: self.addresses(ground),
             host_network: self.host_network(),
-            containers: containers.iter().map(Running::record).collect(),
+            containers: [Role::Main, Role::Sidecar]
+                .iter()
+                .flat_map(|role| containers.iter().filter(|one| one.role == *role))
+                .map(Running::record)
+                .collect(),
             phase,
             message,
         };
@@ -546,5 +583,21 @@ impl PodLife {
             progress(format!("{}: cannot write its record: {error:#}", self.name));
         }
         written.is_ok()
+    }
+}
+
+/// The phase of a pod whose containers have been planned.
+fn phase(containers: &[Running]) -> Phase {
+    let of = |role| containers.iter().filter(move |one| one.role == role);
+    if of(Role::Init).any(|init| init.finished && init.has_failed()) {
+        Phase::Failed
+    } else if of(Role::Init).any(|init| !init.finished) {
+        Phase::Pending
+    } else if of(Role::Main).any(|main| !main.finished) {
+        Phase::Running
+    } else if of(Role::Main).any(Running::has_failed) {
+        Phase::Failed
+    } else {
+        Phase::Succeeded
     }
 }

@@ -1,0 +1,324 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Decides what each container of a pod runs. There are no image files, so it is the first of these that applies:
+//!
+//! 1. its `command`, if the host or one of its volumes has that program, inside the container's [`View`];
+//! 2. the lab's own program for an image `culvert/…`, which is given the real paths of its mounts;
+//! 3. a stand-in HTTP server. An init container is skipped instead.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use cluster::k8s_openapi::api::core::v1::{Container, PodSpec};
+use cluster::kinds::Pod;
+
+use super::Shared;
+use super::running::{Role, Running};
+use super::stand_in;
+use crate::environment::{Environment, private_directory};
+use crate::lab::container::Process;
+use crate::lab::probe::Check;
+use crate::lab::variables::{self, Variables, expand};
+use crate::lab::volumes::{inside, is_projected};
+use crate::launch::Grant;
+use crate::state::write_json;
+use crate::topology::{Node, PodName, SYSTEM_NAMESPACE};
+use crate::view::{Mount, View};
+
+/// The kernel's limit, as Kubernetes applies it.
+const MAX_HOSTNAME: usize = 63;
+
+/// What the containers of one pod have in common.
+pub(super) struct Plan<'a> {
+    pub(super) shared: &'a Shared,
+    pub(super) pod: &'a Pod,
+    pub(super) spec: &'a PodSpec,
+    pub(super) name: &'a PodName,
+    pub(super) node: Node,
+    /// Holds the pod's volumes.
+    pub(super) folder: PathBuf,
+    pub(super) variables: Variables,
+    pub(super) resolv_conf: Option<PathBuf>,
+    pub(super) cgroup: Option<PathBuf>,
+}
+
+impl Plan<'_> {
+    /// The containers in the order in which they start.
+    pub(super) async fn containers(&self) -> Result<Vec<Running>> {
+        let init = self.spec.init_containers.iter().flatten();
+        let init = init.map(|container| match container.restart_policy.as_deref() {
+            Some("Always") => (container, Role::Sidecar),
+            _ => (container, Role::Init),
+        });
+        let main = self.spec.containers.iter().map(|one| (one, Role::Main));
+        let mut containers = Vec::new();
+        for (container, role) in init.chain(main) {
+            let planned = self.container(container, role).await;
+            containers.push(planned.with_context(|| format!("container {}", container.name))?);
+        }
+        Ok(containers)
+    }
+
+    async fn container(&self, container: &Container, role: Role) -> Result<Running> {
+        let (state, programs) = (&self.shared.state, &self.shared.programs);
+        ensure!(!container.name.contains('/'), "its name contains a slash");
+        let log = state.log(&match (role, self.spec.containers.len()) {
+            (Role::Main, 1) => self.name.slug(),
+            _ => format!("{}_{}", self.name.slug(), container.name),
+        });
+        let running = |process: Process| -> Result<Running> {
+            let process = Process {
+                resolv_conf: self.resolv_conf.clone(),
+                cgroup: self.cgroup.clone(),
+                ..process
+            };
+            let mut running = Running::new(container, role, process, log, state, self.name);
+            running.check = Check::of_readiness(container)?;
+            Ok(running)
+        };
+        if let Some(runtime) = &programs.runtime
+            && self.name.namespace == SYSTEM_NAMESPACE
+        {
+            let manifest = self.folder.join("pod.json");
+            write_json(&manifest, self.pod)?;
+            let process = Process::of_runtime(runtime, &manifest, container, &self.variables);
+            let mut running = running(process)?;
+            running.finished = role == Role::Init;
+            return Ok(running);
+        }
+
+        let objects = &self.shared.objects;
+        let own = variables::of_container(self.pod, container, objects, &self.variables).await?;
+        let words = container.command.iter().chain(&container.args).flatten();
+        let words: Vec<String> = words
+            .map(|word| expand(word, &[&own, &self.variables]))
+            .collect();
+        let mut view = self.view(container, &own)?;
+        let command = container.command.iter().flatten().next().and(words.first());
+        let on_host = command.and_then(|_| self.on_host(container, &view, &words).transpose());
+        let image = container.image.as_deref().unwrap_or_default();
+        let of_image = programs.of_image(image)?.filter(|_| on_host.is_none());
+        if of_image.is_none() {
+            view.mounts.insert(0, self.hosts_file()?);
+        }
+        let running = match (on_host, of_image, command) {
+            (Some(process), ..) => {
+                let mut running = running(process?)?;
+                running.probe = self.exec_probe(container, &view, &running.process)?;
+                running
+            }
+            (None, Some((program, first)), _) => {
+                let real = |text: String| real_path(&text, &view.mounts).unwrap_or(text);
+                let mut environment =
+                    Variables::from([("POD_NAME".into(), self.name.name.clone())]);
+                environment.retain(|_, _| first == ["serve"]);
+                environment.extend(own.into_iter().map(|(name, value)| (name, real(value))));
+                let first = first.iter().map(|word| (*word).to_owned());
+                let arguments = first.chain(words.into_iter().map(real)).collect();
+                let process = Process::new(program, arguments, grant(container)?);
+                running(Process {
+                    environment,
+                    ..process
+                })?
+            }
+            (None, None, command) => {
+                let mut running = running(stand_in::process(programs, self.name))?;
+                running.substitute(
+                    programs,
+                    &match command {
+                        Some(command) => format!("the host has no program `{command}`"),
+                        None => format!("the lab cannot run the image `{image}`"),
+                    },
+                );
+                running
+            }
+        };
+        write_json(&self.view_file(container), &view)?;
+        running.note_empty_volumes(container, self.spec);
+        Ok(running)
+    }
+
+    fn view_file(&self, container: &Container) -> PathBuf {
+        View::file(&self.shared.state, self.node, self.name, &container.name)
+    }
+
+    fn hostname(&self) -> String {
+        let name = match self.spec.host_network {
+            Some(true) => self.node.name(),
+            _ => self.spec.hostname.as_deref().unwrap_or(&self.name.name),
+        };
+        name.chars().take(MAX_HOSTNAME).collect()
+    }
+
+    /// The lab's `/etc/hosts`, with the pod's own name and its `hostAliases`.
+    fn hosts_file(&self) -> Result<Mount> {
+        let mut text = std::fs::read_to_string(self.shared.state.hosts())?;
+        text += &format!("{} {}\n", self.variables["LAB_POD_IP"], self.hostname());
+        for alias in self.spec.host_aliases.iter().flatten() {
+            let names = alias.hostnames.clone().unwrap_or_default();
+            text += &format!("{} {}\n", alias.ip, names.join(" "));
+        }
+        let source = self.folder.join(".hosts");
+        std::fs::write(&source, text).context("cannot write the pod's hosts file")?;
+        Ok(Mount {
+            source,
+            target: "/etc/hosts".into(),
+            read_only: true,
+        })
+    }
+
+    fn view(&self, container: &Container, own: &Variables) -> Result<View> {
+        let mut mounts = Vec::new();
+        for mount in container.volume_mounts.iter().flatten() {
+            let mut volumes = self.spec.volumes.iter().flatten();
+            let volume = volumes.find(|volume| volume.name == mount.name);
+            let volume = volume
+                .with_context(|| format!("volumeMounts: the pod has no volume `{}`", mount.name))?;
+            let expanded = mount
+                .sub_path_expr
+                .as_ref()
+                .map(|text| expand(text, &[own]));
+            let mut source = self.folder.join(&volume.name);
+            if let Some(part) = mount
+                .sub_path
+                .clone()
+                .or(expanded)
+                .filter(|part| !part.is_empty())
+            {
+                source = inside(&source, &part).context("volumeMounts: subPath")?;
+            }
+            if !source.exists() {
+                private_directory(&source)?;
+            }
+            mounts.push(Mount {
+                source,
+                target: Path::new(&mount.mount_path).components().collect(),
+                read_only: mount.read_only == Some(true) || is_projected(volume),
+            });
+        }
+        let hostname = self.hostname();
+        let mut environment = Variables::from([
+            ("HOSTNAME".to_owned(), hostname.clone()),
+            (
+                "PATH".to_owned(),
+                Environment::of_process().path().to_owned(),
+            ),
+        ]);
+        environment.extend(own.clone());
+        let directory = container
+            .working_dir
+            .as_ref()
+            .filter(|path| !path.is_empty());
+        Ok(View {
+            hostname,
+            environment,
+            directory: directory.map(|path| Path::new("/").join(path)),
+            root: self.folder.join(format!(".{}.root", container.name)),
+            mounts,
+        })
+    }
+
+    /// The process for a command line, if the container can see its program.
+    fn on_host(
+        &self,
+        container: &Container,
+        view: &View,
+        words: &[String],
+    ) -> Result<Option<Process>> {
+        let Some((name, arguments)) = words.split_first() else {
+            return Ok(None);
+        };
+        let directory = view.directory.as_deref().unwrap_or(Path::new("/"));
+        let candidates: Vec<PathBuf> = match name.as_str() {
+            "e2e" => vec![self.shared.programs.executable.clone()],
+            name if name.contains('/') => vec![directory.join(name).components().collect()],
+            name => std::env::split_paths(&view.environment["PATH"])
+                .map(|folder| folder.join(name))
+                .collect(),
+        };
+        // An init container may yet put a program into a volume.
+        let may_appear = name.contains('/') && self.spec.init_containers.is_some();
+        let program = candidates.into_iter().find(|path| {
+            match real_path(&path.to_string_lossy(), &view.mounts) {
+                _ if name == "e2e" => true,
+                Some(real) => may_appear || Path::new(&real).is_file(),
+                None => is_executable(path),
+            }
+        });
+        let grant = grant(container)?;
+        Ok(program.map(|program| Process {
+            view: Some(self.view_file(container)),
+            ..Process::new(program, arguments.to_vec(), grant)
+        }))
+    }
+
+    /// The readiness probe of a host command, if it is an `exec` whose program the host has too.
+    fn exec_probe(
+        &self,
+        container: &Container,
+        view: &View,
+        main: &Process,
+    ) -> Result<Option<Process>> {
+        let probe = container.readiness_probe.as_ref();
+        let words = probe.and_then(|probe| probe.exec.as_ref()?.command.as_deref());
+        let probe = self.on_host(container, view, words.unwrap_or_default())?;
+        Ok(probe.map(|probe| Process {
+            program: probe.program,
+            arguments: probe.arguments,
+            ..main.clone()
+        }))
+    }
+}
+
+fn is_executable(path: &Path) -> bool {
+    std::fs::metadata(path)
+        .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+}
+
+fn grant(container: &Container) -> Result<Grant> {
+    let context = container.security_context.as_ref();
+    let granted = context
+        .and_then(|context| context.capabilities.clone())
+        .unwrap_or_default();
+    Grant::from_security_context(
+        &granted.add.unwrap_or_default(),
+        &granted.drop.unwrap_or_default(),
+    )
+}
+
+/// Where a path below one of the mounts lies in the lab. Of two mounts the inner one counts.
+fn real_path(text: &str, mounts: &[Mount]) -> Option<String> {
+    let below = mounts.iter().filter_map(|mount| {
+        let rest = text.strip_prefix(mount.target.to_str()?)?;
+        (rest.is_empty() || rest.starts_with('/')).then_some((mount, rest))
+    });
+    let (mount, rest) = below.min_by_key(|(_, rest)| rest.len())?;
+    Some(format!("{}{rest}", mount.source.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_below_mounts_lead_into_volumes() {
+        let mounts = [
+            ("/v/outer", "/run/secrets"),
+            ("/v/inner", "/run/secrets/tokens"),
+        ];
+        let mounts = mounts.map(|(source, target)| Mount {
+            source: source.into(),
+            target: target.into(),
+            read_only: true,
+        });
+        for (text, expected) in [
+            ("/run/secrets/a.pem", Some("/v/outer/a.pem")),
+            ("/run/secrets/tokens/b", Some("/v/inner/b")),
+            ("/run/secrets", Some("/v/outer")),
+            ("/run/secretsandmore", None),
+            ("a /run/secrets/b", None),
+        ] {
+            assert_eq!(real_path(text, &mounts).as_deref(), expected, "{text}");
+        }
+    }
+}
