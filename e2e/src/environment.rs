@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 
+/// See [`Environment::gateway_api`].
+pub const GATEWAY_API: &str = "E2E_GATEWAY_API";
+
 /// The variables of the process, read once.
 #[derive(Debug, Clone, Default)]
 pub struct Environment {
@@ -76,6 +79,18 @@ impl Environment {
     /// A folder with kube-apiserver and etcd that is to be used instead of the one that `scripts/tools` fills.
     pub fn kubernetes_assets(&self) -> Option<PathBuf> {
         self.value("KUBEBUILDER_ASSETS").map(PathBuf::from)
+    }
+
+    /// `E2E_GATEWAY_API`: a folder with the Gateway API's CRDs, for a lab with an API server.
+    pub fn gateway_api(&self) -> Option<PathBuf> {
+        self.value(GATEWAY_API).map(PathBuf::from)
+    }
+
+    /// The same environment with one more variable.
+    pub fn with(&self, name: &str, value: String) -> Self {
+        let mut changed = self.clone();
+        changed.variables.insert(name.to_owned(), value);
+        changed
     }
 
     /// How many pods a test of pods' starts starts; few, unless somebody has the time.

@@ -121,6 +121,11 @@ impl Lab {
         if start.api_server {
             // Installed from here: the lab has no route to the outside.
             command.env("KUBEBUILDER_ASSETS", crate::tools::servers(environment)?);
+            command.envs(
+                environment
+                    .gateway_api()
+                    .map(|folder| (crate::environment::GATEWAY_API, folder)),
+            );
             command.arg("--api-server");
         }
         // A group of its own: an interrupt from the terminal ends the lab by its lifeline, in order.

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::environment::Environment;
+use crate::environment::{Environment, GATEWAY_API};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/tools");
 const SERVERS: [&str; 2] = ["etcd", "kube-apiserver"];
@@ -24,6 +24,25 @@ pub fn servers(environment: &Environment) -> Result<PathBuf> {
         Some(name) => bail!("KUBEBUILDER_ASSETS={}: no {name}", directory.display()),
         None => Ok(directory),
     }
+}
+
+/// The environment with `E2E_GATEWAY_API` set to the CRDs that `scripts/tools` puts beside the servers, unless it is set.
+///
+/// # Errors
+/// As of [`servers`].
+pub fn with_gateway_api(environment: &Environment) -> Result<Environment> {
+    let folder = servers(environment)?.join("gateway-api");
+    if environment.gateway_api().is_some() {
+        return Ok(environment.clone());
+    }
+    if !folder.is_dir() {
+        eprintln!(
+            "  {} is missing and {GATEWAY_API} is not set: the API server will not validate Gateway API objects",
+            folder.display()
+        );
+        return Ok(environment.clone());
+    }
+    Ok(environment.with(GATEWAY_API, folder.display().to_string()))
 }
 
 /// The directory with all of the programs, at the pinned versions. Installs them if they are missing.

@@ -14,7 +14,7 @@ use serde_json::json;
 /// Who the server knows: the one that plays everybody else, and two that are tried.
 pub(super) const USERS: [&str; 3] = ["admin", "replica-a", "replica-b"];
 
-/// Writes ca.crt, server.{crt,key} for a server at this address, the same for each user, and accounts.{key,pub}, by which
+/// Writes ca.crt, server.{crt,key} for a server at this address, the same for the kubelets and each user, and accounts.{key,pub}, by which
 /// service accounts' tokens are signed.
 pub(super) fn write(folder: &Path, address: IpAddr) -> Result<()> {
     let key = key()?;
@@ -32,6 +32,11 @@ pub(super) fn write(folder: &Path, address: IpAddr) -> Result<()> {
     let mut server = CertificateParams::new(names)?;
     server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     sign(folder, "server", &server, &issuer)?;
+
+    let nodes = crate::topology::Node::ALL.map(|node| node.uplink().v4.to_string());
+    let mut kubelet = CertificateParams::new(nodes)?;
+    kubelet.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    sign(folder, "kubelet", &kubelet, &issuer)?;
 
     for user in USERS {
         let mut parameters = CertificateParams::new(Vec::new())?;

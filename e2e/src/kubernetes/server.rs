@@ -253,6 +253,9 @@ fn serve(programs: &Path, folder: &Path, etcd: SocketAddr, terms: &Terms) -> Res
             file("client-ca-file", "ca.crt"),
             file("service-account-key-file", "accounts.pub"),
             file("service-account-signing-key-file", "accounts.key"),
+            file("kubelet-certificate-authority", "ca.crt"),
+            file("kubelet-client-certificate", "admin.crt"),
+            file("kubelet-client-key", "admin.key"),
             file("audit-policy-file", "audit.json"),
             file("audit-log-path", AUDIT),
         ])

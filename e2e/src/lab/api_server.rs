@@ -13,17 +13,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::environment::private_directory;
+use crate::environment::{Environment, GATEWAY_API, private_directory};
 use crate::kubernetes::{API_SERVER, Admin, Cluster, Terms, TokenRequest};
+use crate::lab::mirror::{self, Readiness};
 use crate::lab::objects::{self, Objects};
-use crate::lab::{Mesh, progress};
+use crate::lab::{Mesh, control_plane, endpoint, probe, progress};
 use crate::state::{StateDir, write_atomically, write_json};
 use crate::tokens::ISSUER;
-use crate::topology::{API_SERVER_PORT, SYSTEM_NAMESPACE, api_server};
+use crate::topology::{API_SERVER_PORT, Node, Place, SYSTEM_NAMESPACE, api_server};
 
 /// Of both families, as the addresses of the built-in Services are.
 const SERVICES: &str = "10.96.0.0/16,fd96::/108";
@@ -31,6 +32,7 @@ const SERVICES: &str = "10.96.0.0/16,fd96::/108";
 const ACCOUNT: &str = "istiod";
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 const RETRY: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const LOOK: Duration = Duration::from_millis(100);
 
 /// The running server.
@@ -55,6 +57,9 @@ impl ApiServer {
         };
         let mut cluster = Cluster::start_at(&folder, terms).await?;
         note_pid(state, &cluster);
+        // For `e2e kubectl`, which takes the one on the path if this link leads nowhere.
+        let kubectl = crate::tools::servers(&Environment::of_process())?.join("kubectl");
+        std::os::unix::fs::symlink(std::path::absolute(kubectl)?, folder.join("kubectl"))?;
         let admin = Admin::named("e2e", &state.kubeconfig()).await?;
         if mesh == Mesh::BuiltIn {
             deploy(&admin).await?;
@@ -72,6 +77,25 @@ impl ApiServer {
             stop,
             keeper: tokio::task::spawn_local(keeper),
         })
+    }
+
+    /// Starts the kubelets' endpoints, announces them in the Nodes, and keeps the control plane's mirror pod.
+    pub async fn serve_kubelets(&self) -> Result<()> {
+        for node in Node::ALL {
+            endpoint::start(&self.state, node).with_context(|| format!("the kubelet of {node}"))?;
+            let announced = json!({
+                "apiVersion": "v1", "kind": "Node", "metadata": {"name": node.name()},
+                "status": {
+                    "addresses": [{"type": "InternalIP", "address": node.uplink().v4}],
+                    "daemonEndpoints": {"kubeletEndpoint": {"Port": endpoint::PORT}},
+                    "conditions": [{"type": "Ready", "status": "True"}],
+                },
+            });
+            self.admin.merge_status(&announced, &announced).await?;
+        }
+        let mirror = keep_mirror(self.state.clone(), self.admin.clone());
+        tokio::task::spawn_local(self.stop.clone().run_until_cancelled_owned(mirror));
+        Ok(())
     }
 
     /// As kubelets have them.
@@ -117,14 +141,66 @@ async fn renew_token(admin: &Admin, state: &StateDir) -> Result<()> {
 
 /// Kinds first, all at once: each takes the server a while.
 async fn deploy(admin: &Admin) -> Result<()> {
-    let (kinds, others): (Vec<Value>, Vec<Value>) = objects::deployed()?
-        .into_iter()
-        .partition(|object| object["kind"] == "CustomResourceDefinition");
+    let (mut kinds, others): (Vec<Value>, Vec<Value>) =
+        objects::deployed()?.into_iter().partition(is_definition);
+    if let Some(folder) = Environment::of_process().gateway_api() {
+        let real =
+            definitions(&folder).with_context(|| format!("{GATEWAY_API}={}", folder.display()))?;
+        kinds.retain(|kind| {
+            real.iter()
+                .all(|real| real["metadata"]["name"] != kind["metadata"]["name"])
+        });
+        kinds.extend(real);
+    }
     try_join_all(kinds.iter().map(|kind| admin.define_as(kind))).await?;
     for object in &others {
         admin.put(object).await?;
     }
     Ok(())
+}
+
+fn is_definition(object: &Value) -> bool {
+    object["kind"] == "CustomResourceDefinition"
+}
+
+/// The CRDs in a folder of YAML files.
+fn definitions(folder: &std::path::Path) -> Result<Vec<Value>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "yaml")
+        {
+            let documents = crate::manifests::documents(&std::fs::read_to_string(&path)?);
+            let documents = documents.with_context(|| path.display().to_string())?;
+            found.extend(documents.into_iter().filter(is_definition));
+        }
+    }
+    anyhow::ensure!(!found.is_empty(), "no CustomResourceDefinition is there");
+    for definition in &mut found {
+        // The server writes it.
+        definition
+            .as_object_mut()
+            .map(|fields| fields.remove("status"));
+    }
+    Ok(found)
+}
+
+/// Writes the mirror pod whenever the control plane's readiness changes.
+async fn keep_mirror(state: StateDir, admin: Admin) {
+    let netns = state.netns(&Place::ControlPlane(state.cluster()));
+    let mut written = None;
+    loop {
+        let readiness = match probe::fetch(&netns, control_plane::ADMIN, "/ready").await {
+            Ok(answer) if answer.status == 200 => Readiness::Ready,
+            _ => Readiness::NotReady,
+        };
+        if written != Some(readiness) && admin.put(&mirror::pod(readiness)).await.is_ok() {
+            written = Some(readiness);
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
 }
 
 async fn keep(

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What operators ask: `ambient` with a real kubectl at a real API server. In the lab waypoints come and go by it; of an
-//! installation that the server alone holds it tells what is ready. No kubelet is here, so a port-forward ends at the
-//! API server, and how that is told is looked at too; ztunnels are asked by their own addresses instead.
+//! installation that the server alone holds it tells what is ready. Ztunnels are asked by their own addresses,
+//! and through the kubelets.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -369,41 +369,67 @@ fn what_ztunnels_believe_is_listed_checked_and_explained() -> Result<()> {
 }
 
 #[test]
-fn where_no_kubelet_lets_in_every_ztunnel_is_named_with_the_reason() -> Result<()> {
+fn check_passes_through_the_kubelets_and_from_outside_the_lab() -> Result<()> {
     let (lab, _up) = lab();
     let operator = Operator::new(lab)?;
-    let said = operator.ask("ps workloads")?;
-    ensure!(said.code == Some(2), "{said:?}");
-    for (node, pod) in [("node-a", "ztunnel-a"), ("node-b", "ztunnel-b")] {
-        ensure!(
-            said.stderr.contains(&format!("pod/{pod} :15000: ")),
-            "{node}: {said:?}"
-        );
+    let check = eventually("check passes", HANG_TIMEOUT, || operator.told("check", 0))?;
+    for part in [
+        "control plane\n  ok    1 of 1 pods are ready",
+        "ztunnels\n  ok    2 of 2 pods are ready",
+        "authority\n  ok    ",
+        "ztunnel node-b (ztunnel-b)\n  ok    answers",
+    ] {
+        ensure!(check.contains(part), "{check}");
     }
-    let words = "explain shop/client web.shop:80";
-    ensure!(operator.refused(words)?.contains("port-forward"));
-    ensure!(
-        operator
-            .refused("ps workloads --node node-z")?
-            .contains("no ztunnel runs on node node-z")
-    );
+    let refused = operator.refused("ps workloads --node node-z")?;
+    ensure!(refused.contains("no ztunnel runs on node node-z"));
 
-    let check = operator.json("check", 1)?;
-    assert_eq!(check["works"], false);
-    let findings = check["findings"].as_array().context("a list")?;
-    let says = |category: &str, level: &str, part: &str| {
-        findings.iter().any(|one| {
-            let said = one["says"].as_str().unwrap_or_default();
-            one["category"] == category && one["level"] == level && said.contains(part)
-        })
-    };
-    // The lab runs these itself, and has no Deployment of them.
-    for category in ["control plane", "node agents", "ztunnels"] {
-        ensure!(says(category, "failure", "is not installed"), "{check}");
-    }
-    for ztunnel in ["ztunnel node-a (ztunnel-a)", "ztunnel node-b (ztunnel-b)"] {
-        ensure!(says(ztunnel, "failure", "can't be asked: "), "{check}");
-    }
+    let mut outside = Command::new(&operator.ambient);
+    outside.args(["ps", "workloads", &format!("--lab={}", lab.name())]);
+    let listed = outside.output()?;
+    let has_pod = String::from_utf8_lossy(&listed.stdout).contains("web-a");
+    ensure!(listed.status.success() && has_pod, "{listed:?}");
+    Ok(())
+}
+
+#[test]
+fn kubelets_serve_exec_and_logs_to_the_api_server_only() -> Result<()> {
+    let (lab, _up) = lab();
+    let exec = ["kubectl", "exec", "-n", "shop", "client", "--", "sh", "-c"];
+    let script = "echo $HOSTNAME 100%; echo failed >&2; exit 3";
+    let ran = lab.run(&[&exec[..], &[script]].concat())?;
+    assert_eq!(
+        (ran.code, &*ran.stdout),
+        (Some(3), "client 100%\n"),
+        "{ran:?}"
+    );
+    ensure!(ran.stderr.starts_with("failed\n"), "{ran:?}");
+
+    let log = lab.must(&["kubectl", "logs", "-n", "shop", "web-a", "--limit-bytes=7"])?;
+    assert_eq!(log, "serving");
+    let log = lab.must(&["kubectl", "logs", "-n", "shop", "web-a", "--tail=1"])?;
+    assert_eq!(log.lines().count(), 1, "{log}");
+
+    // The same request, with and without the administrator's certificate.
+    let path = "/containerLogs/shop/web-a/app";
+    let direct = [
+        "kubectl",
+        "get",
+        "--raw",
+        path,
+        "--server=https://10.77.0.1:10250",
+    ];
+    ensure!(lab.must(&direct)?.starts_with("serving"));
+    let anonymous = [
+        "--kubeconfig=/dev/null",
+        "--insecure-skip-tls-verify",
+        "--token=none",
+    ];
+    let refused = lab.run(&[&direct[..], &anonymous].concat())?;
+    ensure!(
+        refused.code == Some(1) && refused.stdout.is_empty(),
+        "{refused:?}"
+    );
     Ok(())
 }
 

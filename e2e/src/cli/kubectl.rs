@@ -1,0 +1,115 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `e2e kubectl`: kubectl for a lab, from the user's own terminal. `ambient --lab` runs it in place of kubectl.
+//!
+//! `port-forward` listens outside the lab and connects inside it, in both kinds of lab. Everything else goes to the real
+//! kubectl if the lab has an API server, and else to [`folder`].
+
+mod folder;
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context as _, Result};
+use clap::Parser;
+use tokio::net::TcpStream;
+
+use super::runtime;
+use crate::environment::Environment;
+use crate::handle::Access;
+use crate::lab::mirror;
+use crate::namespaces::{self, Joining};
+use crate::state::StateDir;
+use crate::topology::{Place, PodName};
+
+/// Forwards a port of this machine's loopback to a pod
+#[derive(Debug, Parser)]
+#[command(bin_name = "e2e kubectl port-forward")]
+struct PortForward {
+    #[arg(short, long, default_value = "default")]
+    namespace: String,
+    #[arg(long, default_value = "127.0.0.1", value_parser = ["127.0.0.1", "localhost"], hide = true)]
+    address: String,
+    /// NAME or pod/NAME
+    pod: String,
+    /// PORT, LOCAL:PORT, or :PORT for any free local port
+    ports: String,
+}
+
+pub(super) fn run(environment: &Environment, lab: &str, arguments: &[String]) -> Result<ExitCode> {
+    let state = StateDir::of_lab(&environment.state_root()?, lab)?;
+    // A namespace may stand before the verb.
+    let verb = match arguments.first().map(String::as_str) {
+        Some("-n" | "--namespace") => 2,
+        Some(flag) if flag.starts_with("--namespace=") => 1,
+        _ => 0,
+    };
+    if arguments
+        .get(verb)
+        .is_some_and(|verb| verb == "port-forward")
+    {
+        let mut arguments = arguments.to_vec();
+        arguments[..=verb].rotate_right(1);
+        return forward(&state, &PortForward::parse_from(arguments));
+    }
+    if !state.read_record()?.api_server {
+        return folder::run(&Access::to_running(environment, lab)?, &state, arguments);
+    }
+    namespaces::join_lab(&state, Joining::FilesAndProcesses)?;
+    namespaces::join_network(&state.netns(&Place::ControlPlane(state.cluster())))?;
+    let beside_server = Some(state.kubernetes().join("kubectl")).filter(|path| path.exists());
+    let mut kubectl = Command::new(beside_server.unwrap_or_else(|| "kubectl".into()));
+    kubectl
+        .args(arguments)
+        .env("KUBECONFIG", state.kubeconfig())
+        .env("KUBECACHEDIR", state.kubernetes().join("cache"))
+        // No proxy of the user's can be reached from the lab.
+        .env("NO_PROXY", "*");
+    namespaces::run_through(kubectl)
+}
+
+fn forward(state: &StateDir, wanted: &PortForward) -> Result<ExitCode> {
+    let PortForward {
+        namespace,
+        pod,
+        ports,
+        ..
+    } = wanted;
+    let name = pod
+        .strip_prefix("pod/")
+        .or(pod.strip_prefix("pods/"))
+        .unwrap_or(pod);
+    anyhow::ensure!(
+        !name.contains('/'),
+        "`{pod}`: the lab forwards to pods only"
+    );
+    let (local, remote) = ports.split_once(':').unwrap_or((ports, ports));
+    let port = |text: &str| {
+        text.parse::<u16>()
+            .with_context(|| format!("`{text}` is not a port"))
+    };
+    let local = if local.is_empty() { 0 } else { port(local)? };
+    let remote = SocketAddr::from((Ipv4Addr::LOCALHOST, port(remote)?));
+    // A socket stays in the network namespace where it was made.
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local))
+        .with_context(|| format!("cannot listen on port {local}"))?;
+    listener.set_nonblocking(true)?;
+    namespaces::join_lab(state, Joining::Files)?;
+    namespaces::join_network(&mirror::netns_of(state, &PodName::new(namespace, name))?)?;
+    println!(
+        "Forwarding from {} -> {}",
+        listener.local_addr()?,
+        remote.port()
+    );
+    runtime()?.block_on(async {
+        let listener = tokio::net::TcpListener::from_std(listener)?;
+        loop {
+            let (mut client, _) = listener.accept().await?;
+            let connected = TcpStream::connect(remote).await;
+            let mut server =
+                connected.with_context(|| format!("cannot connect to {remote} in {pod}"))?;
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
+            );
+        }
+    })
+}
