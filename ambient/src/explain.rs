@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Pure: what a ztunnel says would become of a connection, as lines for people. It decides; here it is only told.
 
+pub(crate) mod findings;
+
 use std::fmt::Write as _;
 
 use clap::Args;

@@ -36,6 +36,10 @@ pub(crate) struct Cluster {
         value_name = "PROGRAM"
     )]
     kubectl: PathBuf,
+    /// The lab that `e2e up` runs on this machine, instead of a cluster
+    #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true,
+        default_missing_value = "default", conflicts_with_all = ["kubeconfig", "context"])]
+    lab: Option<String>,
 }
 
 /// What the API server calls a thing: no more than these characters, so that a path stays the path that was meant.
@@ -230,7 +234,10 @@ impl Cluster {
     }
 
     fn spawn(&self, arguments: &[&str], stdin: Stdio) -> Result<Child, Error> {
-        let mut command = Command::new(&self.kubectl);
+        let mut command = match &self.lab {
+            Some(lab) => lab_kubectl(lab),
+            None => Command::new(&self.kubectl),
+        };
         for (flag, value) in [
             ("--kubeconfig", self.kubeconfig.as_deref().map(OsStr::new)),
             ("--context", self.context.as_deref().map(OsStr::new)),
@@ -245,17 +252,37 @@ impl Cluster {
             .stderr(Stdio::piped())
             .spawn();
         child.map_err(|error| {
-            let instead = "install it, name it with --kubectl, or name a ztunnel with --ztunnel";
+            let instead = match self.lab {
+                Some(_) => "--lab needs e2e beside ambient or on the path",
+                None => "install it, name it with --kubectl, or name a ztunnel with --ztunnel",
+            };
             self.error(arguments, format!("{error}; {instead}"))
         })
     }
 
     fn error(&self, arguments: &[&str], cause: String) -> Error {
+        let program = match &self.lab {
+            Some(lab) => format!("e2e --lab={lab} kubectl"),
+            None => self.kubectl.display().to_string(),
+        };
         Error {
-            asked: format!("{} {}", self.kubectl.display(), arguments.join(" ")),
+            asked: format!("{program} {}", arguments.join(" ")),
             cause,
         }
     }
+}
+
+/// `e2e kubectl`, which takes kubectl's arguments and reaches a lab from outside its namespaces.
+fn lab_kubectl(lab: &str) -> Command {
+    let beside = std::env::current_exe().map(|own| own.with_file_name("e2e"));
+    let mut command = Command::new(
+        beside
+            .ok()
+            .filter(|path| path.is_file())
+            .unwrap_or_else(|| "e2e".into()),
+    );
+    command.arg(format!("--lab={lab}")).arg("kubectl");
+    command
 }
 
 /// For each request; waiting for a condition has a limit of its own.
@@ -311,6 +338,7 @@ mod tests {
         Cluster {
             kubeconfig: None,
             context: None,
+            lab: None,
             kubectl: kubectl.into(),
         }
     }

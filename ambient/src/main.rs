@@ -8,8 +8,10 @@
 //! where a check fails, 2 where the question was not understood or could not be asked.
 
 mod admin;
+mod analyze;
 mod check;
 mod explain;
+mod finding;
 mod kubectl;
 mod migrate;
 mod ps;
@@ -56,7 +58,7 @@ enum Command {
     },
     /// Says what would become of a connection, or of the last minutes' traffic under a policy
     #[command(
-        after_help = "Examples:\n  ambient explain shop/web-7c5 cart.shop:80\n  ambient explain 10.0.0.7 10.96.0.2:80 --ztunnel 10.0.0.1:15000 --output json\n  ambient explain shop/web-7c5 cart.shop:80 --waypoint shop/waypoint --method POST --path /items --header 'x-user: a'\n  ambient explain --policy deny.yaml\n\nThe client's own node answers best. The exit status is 1 if the connection would not be allowed."
+        after_help = "Examples:\n  ambient explain shop/web-7c5 cart.shop:80\n  ambient explain 10.0.0.7 10.96.0.2:80 --ztunnel 10.0.0.1:15000 --output json\n  ambient explain shop/web-7c5 cart.shop:80 --waypoint shop/waypoint --method POST --path /items --header 'x-user: a'\n  ambient explain --policy deny.yaml\n\nThe client's own node answers best. The exit status is 1 if the connection would not be allowed, and 2 if no proxy could be asked."
     )]
     Explain {
         /// NAMESPACE/POD, or an address
@@ -80,6 +82,11 @@ enum Command {
         #[command(flatten)]
         asked: Asked,
     },
+    /// Finds misconfigurations in manifest files, without a cluster
+    #[command(
+        after_help = "Examples:\n  ambient analyze manifests/ --namespace shop\n  kubectl kustomize . | ambient analyze - --output json\n\nGive it all manifests of the application: what they do not define counts as missing. The exit status is 1 if there are findings, and 2 if the input could not be read."
+    )]
+    Analyze(analyze::Arguments),
     /// Asks for waypoints, the L7 proxies of a namespace, and says what became of them
     #[command(
         subcommand,
@@ -137,23 +144,18 @@ fn main() -> ExitCode {
             request,
             asked,
         } => match &tried.policy {
-            Some(policy) => trial::run(policy, &tried, &asked.ztunnels).map(|told| {
-                let text = match asked.output {
-                    Output::Table => trial::table(&told),
-                    Output::Json => json(&told),
-                };
-                (text, ExitCode::SUCCESS)
-            }),
+            Some(policy) => trial::run(policy, &tried, &asked.ztunnels, asked.output),
             None => {
                 let ends = (source.as_deref(), destination.as_deref());
                 explained(
                     (ends.0.unwrap_or_default(), ends.1.unwrap_or_default()),
-                    (&request, &tried.waypoint),
+                    (&request, &tried),
                     &asked,
                 )
             }
         },
         Command::Check { asked } => Ok(checked(&asked)),
+        Command::Analyze(arguments) => analyze::run(&arguments),
         Command::Waypoint(action) => waypoint::run(action),
         Command::Migrate(source) => migrate::run(&source),
         Command::Completion { shell } => {
@@ -200,9 +202,10 @@ fn list(what: What, namespace: Option<&str>, asked: &Asked) -> waypoint::Said {
 
 fn explained(
     (source, destination): (&str, &str),
-    (request, waypoints): (&explain::Request, &[String]),
+    (request, tried): (&explain::Request, &trial::Tried),
     asked: &Asked,
 ) -> waypoint::Said {
+    let waypoints = &tried.waypoint;
     let path = explain::path(source, destination);
     let answers = asked.ztunnels.ask(Question::Get(&path))?;
     let mut answer = explain::best(answers.into_iter().map(|one| one.said))?;
@@ -228,6 +231,20 @@ fn explained(
     } else if question.is_some() && waypoints.is_empty() {
         text += "note         --waypoint NAMESPACE/NAME asks the waypoint about a request\n";
     }
+    if tried.has_istiod(&asked.ztunnels) {
+        match tried.ask_istiod(&asked.ztunnels, Question::Get("/debug/problems")) {
+            Ok(problems) => {
+                let findings = explain::findings::on_path(&answer, &problems);
+                for finding in &findings {
+                    text += &format!("finding      {finding}\n");
+                }
+                answer["findings"] = findings.into();
+            }
+            Err(error) => {
+                text += &format!("note         misconfigurations were not checked: {error}\n")
+            }
+        }
+    }
     let text = match asked.output {
         Output::Table => text,
         Output::Json => json(&answer),
@@ -244,7 +261,15 @@ fn checked(asked: &Asked) -> (String, ExitCode) {
     if ztunnels.of_cluster() {
         let namespace = &ztunnels.system_namespace;
         for part in check::install::parts(namespace, |part| ztunnels.name_of(part)) {
-            findings.extend(part.judge(ztunnels.cluster.get(&part.path)));
+            let found = ztunnels.cluster.get(&part.path);
+            let is_missing = found
+                .as_ref()
+                .is_err_and(|error| error.cause.contains("(NotFound)"));
+            let label = part.label.filter(|_| is_missing);
+            match label.and_then(|label| part.judge_bare(&ztunnels.bare_pods(label))) {
+                Some(finding) => findings.push(finding),
+                None => findings.extend(part.judge(found)),
+            }
         }
         findings.extend(checked_inside(ztunnels));
     }
@@ -272,7 +297,7 @@ fn checked(asked: &Asked) -> (String, ExitCode) {
 
 /// What only the mesh's own pods can tell. That there are none is a finding of the installation.
 fn checked_inside(ztunnels: &Ztunnels) -> Vec<Finding> {
-    let own = match ztunnels.own_pods() {
+    let mut own = match ztunnels.own_pods() {
         Ok(own) => own,
         Err(error) => {
             return vec![Finding::new(
@@ -283,6 +308,8 @@ fn checked_inside(ztunnels: &Ztunnels) -> Vec<Finding> {
         }
     };
     let mut findings = nodes::versions(own.replicas.iter().chain(&own.agents).chain(&own.ztunnels));
+    // The preflight reads the node through the DaemonSet's mounts.
+    own.agents.retain(|agent| !agent.is_bare);
     let preflights = ztunnels.run_in_each(&own.agents, &nodes::PREFLIGHT);
     findings.extend(preflights.iter().flat_map(nodes::preflight));
     let page = |path| ztunnels.ask_each(&own.replicas, ISTIOD_ADMIN_PORT, Question::Get(path));

@@ -4,11 +4,15 @@
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use clap::Args;
+use cluster::{Document, Documents};
 use serde_json::{Value, json};
 
+use crate::Output;
 use crate::admin::{self, Question};
+use crate::finding::Finding;
 use crate::ps::{items, text};
 use crate::table::render;
 use crate::ztunnels::Ztunnels;
@@ -19,28 +23,93 @@ const LINES: usize = 20;
 /// What is tried out, and who else knows of it.
 #[derive(Debug, Args)]
 pub(crate) struct Tried {
-    /// An AuthorizationPolicy in YAML or JSON: what it would have done in the last minutes
+    /// A file or folder of AuthorizationPolicies, or -: what each would have done in the last minutes
     #[arg(long, value_name = "FILE", conflicts_with_all = ["source", "destination"])]
     pub(crate) policy: Option<PathBuf>,
-    /// Admin address of istiod-lite, instead of a cluster's, which says whom a policy concerns
-    #[arg(long, value_name = "HOST:PORT", requires = "policy")]
+    /// Admin address of istiod-lite, instead of a cluster's, which says whom a policy concerns and what is misconfigured
+    #[arg(long, value_name = "HOST:PORT")]
     istiod: Option<String>,
     /// A waypoint of the cluster, or the admin address of one: for policies with targetRefs, or for what becomes of requests; may be given again
     #[arg(long, value_name = "NAMESPACE/NAME|HOST:PORT")]
     pub(crate) waypoint: Vec<String>,
 }
 
-/// Asks all of them.
-pub(crate) fn run(file: &Path, tried: &Tried, ztunnels: &Ztunnels) -> Result<Value, admin::Error> {
-    let written = std::fs::read_to_string(file).map_err(|error| admin::Error {
-        asked: file.display().to_string(),
-        cause: error.to_string(),
+impl Tried {
+    /// Asks the control plane at `--istiod`, or else the cluster's.
+    pub(crate) fn ask_istiod(
+        &self,
+        ztunnels: &Ztunnels,
+        question: Question<'_>,
+    ) -> Result<Value, admin::Error> {
+        match &self.istiod {
+            Some(address) => admin::ask(address, question),
+            None => ztunnels.ask_istiod(question),
+        }
+    }
+
+    /// Whether the command line leads to a control plane.
+    pub(crate) fn has_istiod(&self, ztunnels: &Ztunnels) -> bool {
+        self.istiod.is_some() || ztunnels.of_cluster()
+    }
+}
+
+/// Tries out each AuthorizationPolicy of the input on its own. The JSON of one is an object, that of several a list.
+pub(crate) fn run(
+    path: &Path,
+    tried: &Tried,
+    ztunnels: &Ztunnels,
+    output: Output,
+) -> Result<(String, ExitCode), admin::Error> {
+    let policies = policies(Documents::read([path])).map_err(|cause| admin::Error {
+        asked: "--policy".to_owned(),
+        cause,
     })?;
-    let described = Question::Post("/debug/policy", &written);
-    let mut told = match &tried.istiod {
-        Some(address) => admin::ask(address, described)?,
-        None => ztunnels.ask_istiod(described)?,
+    let results = policies
+        .iter()
+        .map(|policy| try_out(policy, tried, ztunnels));
+    let results: Vec<Value> = results.collect::<Result<_, _>>()?;
+    let code = match results.iter().any(is_unanswered) {
+        true => ExitCode::from(2),
+        false => ExitCode::SUCCESS,
     };
+    let text = match (output, results.as_slice()) {
+        (Output::Table, all) => all.iter().map(table).collect::<Vec<_>>().join("\n"),
+        (Output::Json, [one]) => crate::json(one),
+        (Output::Json, several) => crate::json(&several.into()),
+    };
+    Ok((text, code))
+}
+
+/// The AuthorizationPolicies among the documents. Other objects are skipped with a note.
+fn policies(documents: Documents) -> Result<Vec<Document>, String> {
+    if let Some(problem) = documents.problems.first() {
+        return Err(problem.to_string());
+    }
+    let objects = documents.objects.into_iter();
+    let (policies, others): (Vec<_>, Vec<_>) =
+        objects.partition(|one| one.kind() == "AuthorizationPolicy");
+    for other in &others {
+        eprintln!(
+            "ambient: {}",
+            Finding::new((), other, "", "skipped: not an AuthorizationPolicy")
+        );
+    }
+    match policies.is_empty() {
+        true => Err("the input holds no AuthorizationPolicy".to_owned()),
+        false => Ok(policies),
+    }
+}
+
+/// Whether proxies were asked, and none answered.
+fn is_unanswered(result: &Value) -> bool {
+    let answers = items(result, "answers");
+    !answers.is_empty() && answers.iter().all(|one| one.get("error").is_some())
+}
+
+/// Asks the control plane, then all proxies that would enforce the policy.
+fn try_out(policy: &Document, tried: &Tried, ztunnels: &Ztunnels) -> Result<Value, admin::Error> {
+    let written = policy.value.to_string();
+    let mut told = tried.ask_istiod(ztunnels, Question::Post("/debug/policy", &written))?;
     let mut answers = Vec::new();
     let mut answered = |proxy: String, said: Result<Value, admin::Error>| {
         answers.push(match said {
@@ -67,7 +136,7 @@ pub(crate) fn run(file: &Path, tried: &Tried, ztunnels: &Ztunnels) -> Result<Val
 }
 
 /// Sums, then what would change, the most frequent first.
-pub(crate) fn table(told: &Value) -> String {
+fn table(told: &Value) -> String {
     let mut lines = String::new();
     let policy = text(&told["policy"]);
     for problem in items(told, "problems") {
@@ -189,6 +258,39 @@ COUNT  CHANGE  SOURCE                TO          REQUEST  WHY
             row(&request),
             ["3", "deny?", "s", "shop/db:80", "GET /a", "denied"]
         );
+    }
+
+    #[test]
+    fn every_policy_of_the_input_is_taken_and_input_without_one_is_refused() {
+        let names = |text: &str| {
+            let found = policies(Documents::parse("p.yaml", text.as_bytes()))?;
+            Ok::<_, String>(Vec::from_iter(
+                found.iter().map(|one| one.name().to_owned()),
+            ))
+        };
+        let object = |kind, name| {
+            format!("---\napiVersion: a/v1\nkind: {kind}\nmetadata: {{name: {name}}}\n")
+        };
+        let [a, b] = ["a", "b"].map(|name| object("AuthorizationPolicy", name));
+        let other = object("Service", "c");
+        assert_eq!(names(&format!("{a}{other}{b}")).unwrap(), ["a", "b"]);
+        assert!(
+            names(&other)
+                .unwrap_err()
+                .contains("no AuthorizationPolicy")
+        );
+        assert!(
+            names(&format!("{a}---\na: ["))
+                .unwrap_err()
+                .starts_with("p.yaml:")
+        );
+    }
+
+    #[test]
+    fn a_trial_fails_only_if_no_proxy_answered() {
+        let (failed, answered) = (json!({"error": "refused"}), json!({"answer": {}}));
+        assert!(is_unanswered(&json!({"answers": [failed]})));
+        assert!(!is_unanswered(&json!({"answers": [failed, answered]})));
     }
 
     #[test]

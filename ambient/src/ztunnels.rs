@@ -144,6 +144,14 @@ impl Ztunnels {
         })
     }
 
+    /// The pods of a part that no Deployment or DaemonSet owns, as in the lab.
+    pub(crate) fn bare_pods(&self, (key, part): (&str, &str)) -> Vec<Pod> {
+        let listed = self.cluster.get(&self.pods_of(key, part));
+        let mut pods = pods(&listed.unwrap_or_default(), None);
+        pods.retain(|pod| pod.is_bare && !pod.leaves);
+        pods
+    }
+
     pub(crate) fn ask_each(&self, pods: &[Pod], port: u16, question: Question<'_>) -> Vec<Answer> {
         at_once(pods, |pod| pod.answer(self.ask_pod(pod, port, question)))
     }
@@ -213,6 +221,9 @@ pub(crate) struct Pod {
     pub(crate) phase: String,
     pub(crate) image: String,
     pub(crate) leaves: bool,
+    pub(crate) is_ready: bool,
+    /// No Deployment or DaemonSet owns it.
+    pub(crate) is_bare: bool,
 }
 
 impl Pod {
@@ -239,6 +250,10 @@ fn pods(list: &Value, node: Option<&str>) -> Vec<Pod> {
         phase: text(&pod["status"]["phase"]),
         image: text(&pod["spec"]["containers"][0]["image"]),
         leaves: !pod["metadata"]["deletionTimestamp"].is_null(),
+        is_ready: crate::ps::items(&pod["status"], "conditions")
+            .iter()
+            .any(|one| one["type"] == "Ready" && one["status"] == "True"),
+        is_bare: pod["metadata"]["ownerReferences"][0].is_null(),
     });
     let mut pods: Vec<Pod> = found
         .filter(|pod| node.is_none_or(|node| pod.node == node))

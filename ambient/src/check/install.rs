@@ -7,11 +7,14 @@ use super::{Finding, Level};
 use crate::admin::Error;
 use crate::ps::{items, text};
 use crate::waypoint::gateway;
+use crate::ztunnels::Pod;
 
 /// Something that has to be there, and the page of the API server that shows it.
 pub(crate) struct Part {
     category: &'static str,
     pub(crate) path: String,
+    /// The label of its pods.
+    pub(crate) label: Option<(&'static str, &'static str)>,
     judge: fn(&Value) -> Vec<(Level, String)>,
     /// What it means that there is no such thing.
     missing: (Level, &'static str),
@@ -30,24 +33,28 @@ pub(crate) fn parts(namespace: &str, name_of: impl Fn(&str) -> String) -> [Part;
         Part {
             category: "control plane",
             path: apps("deployments", "istiod"),
+            label: Some(("app", "istiod")),
             judge: deployment,
             missing: absent,
         },
         Part {
             category: "node agents",
             path: apps("daemonsets", "istio-cni-node"),
+            label: Some(("k8s-app", "istio-cni-node")),
             judge: daemons,
             missing: absent,
         },
         Part {
             category: "ztunnels",
             path: apps("daemonsets", "ztunnel"),
+            label: Some(("app", "ztunnel")),
             judge: daemons,
             missing: absent,
         },
         Part {
             category: "waypoints",
             path: "/apis/gateway.networking.k8s.io/v1/gateways".to_owned(),
+            label: None,
             judge: waypoints,
             missing: (
                 Level::Warning,
@@ -58,6 +65,22 @@ pub(crate) fn parts(namespace: &str, name_of: impl Fn(&str) -> String) -> [Part;
 }
 
 impl Part {
+    /// Judges a part that runs as pods without a Deployment or DaemonSet, if there are any.
+    pub(crate) fn judge_bare(&self, pods: &[Pod]) -> Option<Finding> {
+        let ready = pods.iter().filter(|pod| pod.is_ready).count();
+        let level = match ready {
+            0 => Level::Failure,
+            ready if ready < pods.len() => Level::Warning,
+            _ => Level::Ok,
+        };
+        let says = format!(
+            "{ready} of {} pods are ready ({})",
+            pods.len(),
+            pods.first()?.image
+        );
+        Some(Finding::new(self.category, level, says))
+    }
+
     pub(crate) fn judge(&self, answer: Result<Value, Error>) -> Vec<Finding> {
         let said = match answer {
             Ok(found) => (self.judge)(&found),

@@ -1,0 +1,138 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `ambient analyze`: the control plane's findings for manifest files, with file and line, without a cluster.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+use cluster::Documents;
+use istiod_lite::{analysis, installation::Installation};
+use serde_json::json;
+
+use crate::Output;
+use crate::admin::Error;
+use crate::finding::{self, Finding};
+use crate::kubectl::name;
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// Manifest files and folders, or - for standard input
+    #[arg(value_name = "FILE", required_unless_present = "filename")]
+    files: Vec<PathBuf>,
+    /// The same, as kubectl takes them
+    #[arg(short, long, value_name = "FILE")]
+    filename: Vec<PathBuf>,
+    /// The namespace of objects that name none
+    #[arg(short, long, value_parser = name, default_value = "default")]
+    namespace: String,
+    /// The namespace of the control plane
+    #[arg(long, value_parser = name, default_value = "istio-system")]
+    system_namespace: String,
+    /// table, for people; json, for scripts
+    #[arg(short, long, value_enum, default_value_t = Output::Table)]
+    output: Output,
+}
+
+pub(crate) fn run(arguments: &Arguments) -> Result<(String, ExitCode), Error> {
+    let documents = Documents::read(arguments.files.iter().chain(&arguments.filename));
+    report(documents, arguments)
+}
+
+fn report(mut documents: Documents, arguments: &Arguments) -> Result<(String, ExitCode), Error> {
+    if documents.objects.is_empty() && documents.problems.is_empty() {
+        return Err(Error {
+            asked: "analyze".to_owned(),
+            cause: "the input holds no object".to_owned(),
+        });
+    }
+    analysis::set_default_namespace(&mut documents.objects, &arguments.namespace);
+    let installation = Installation::new(arguments.system_namespace.clone(), &[]);
+    let found = analysis::findings(&documents.objects, installation).into_iter();
+    let found = found.map(|one| Finding::new((), one.manifest, &one.field, &one.reason));
+    let unread = documents
+        .problems
+        .iter()
+        .map(|problem| Finding::of_problem((), problem));
+    let mut findings: Vec<Finding> = unread.chain(found).collect();
+    findings.sort_by(|a, b| (&a.file, a.line, a).cmp(&(&b.file, b.line, b)));
+    findings.dedup();
+    let objects = documents.objects.len();
+    let text = match arguments.output {
+        Output::Table => {
+            let mut lines: Vec<_> = findings.iter().map(ToString::to_string).collect();
+            lines.push(format!(
+                "Objects read: {objects}. Findings: {}.\n",
+                findings.len()
+            ));
+            lines.join("\n")
+        }
+        Output::Json => {
+            let findings: Vec<_> = findings.iter().map(Finding::json).collect();
+            crate::json(&json!({ "objects": objects, "findings": findings }))
+        }
+    };
+    Ok((text, finding::exit_code(&documents, &findings)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEPLOYMENT: &str = "apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata:
+      labels:
+        app: web
+        istio.io/dataplane-mode: ambient
+";
+
+    fn analyzed(manifests: &str, output: Output) -> Result<(String, ExitCode), Error> {
+        let arguments = Arguments {
+            files: Vec::new(),
+            filename: Vec::new(),
+            namespace: "shop".to_owned(),
+            system_namespace: "istio-system".to_owned(),
+            output,
+        };
+        report(
+            Documents::parse("web.yaml", manifests.as_bytes()),
+            &arguments,
+        )
+    }
+
+    #[test]
+    fn a_finding_in_a_pod_template_names_its_owner_file_and_line() {
+        let misspelt = DEPLOYMENT.replace(": ambient", ": ambeint");
+        let (text, code) = analyzed(&misspelt, Output::Table).unwrap();
+        let place = r#"web.yaml:10: Deployment shop/web: spec.template.metadata.labels["istio.io/dataplane-mode"]: "#;
+        assert!(text.starts_with(place), "{text}");
+        assert_eq!(code, ExitCode::from(1));
+        let (text, _) = analyzed(&misspelt, Output::Json).unwrap();
+        let report: serde_json::Value = serde_json::from_str(&text).unwrap();
+        assert_eq!(report["findings"][0]["line"], 10);
+    }
+
+    #[test]
+    fn the_exit_status_tells_clean_from_wrong_from_unreadable_input() {
+        for (manifests, code) in [
+            (DEPLOYMENT, 0),
+            (
+                "{apiVersion: networking.istio.io/v1, kind: VirtualServce, metadata: {name: a}}",
+                1,
+            ),
+            (
+                "{apiVersion: apps/v1, kind: Deployment, metadata: 7, spec: {template: []}}",
+                1,
+            ),
+            ("a: [", 2),
+        ] {
+            let (text, found) = analyzed(manifests, Output::Table).unwrap();
+            assert_eq!(found, ExitCode::from(code), "{text}");
+        }
+        assert!(analyzed("# nothing\n", Output::Table).is_err());
+    }
+}
