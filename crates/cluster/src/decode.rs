@@ -9,7 +9,7 @@ use std::fmt;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, Visitor};
 use serde::forward_to_deserialize_any;
 
-use crate::tree::{Node, Step, Value};
+use crate::tree::{Node, Step, Value, typed_scalar};
 
 /// What keeps a tree from becoming a typed object.
 #[derive(Clone, Debug, PartialEq)]
@@ -150,6 +150,26 @@ impl NodeDeserializer<'_, '_> {
     }
 }
 
+/// A field of these types also takes YAML 1.1's spellings, and a whole number written as `80.0`, as with kubectl.
+macro_rules! typed_scalars {
+    ($($method:ident)+) => {
+        $(
+            fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+                let value = match &self.node.value {
+                    Value::Ambiguous(text) => typed_scalar(text),
+                    Value::Float(number) => number.to_string().parse().ok().map(Value::Integer),
+                    _ => None,
+                };
+                match value {
+                    Some(Value::Bool(value)) => visitor.visit_bool(value),
+                    Some(Value::Integer(value)) => visitor.visit_i64(value),
+                    _ => self.deserialize_any(visitor),
+                }
+            }
+        )+
+    };
+}
+
 impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
     type Error = DecodeError;
 
@@ -160,7 +180,7 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
             Value::Integer(value) => visitor.visit_i64(*value),
             Value::Unsigned(value) => visitor.visit_u64(*value),
             Value::Float(value) => visitor.visit_f64(*value),
-            Value::Text(text) => visitor.visit_str(text),
+            Value::Text(text) | Value::Ambiguous(text) => visitor.visit_str(text),
             Value::Sequence(items) => visitor.visit_seq(Items {
                 items: items.iter(),
                 index: 0,
@@ -208,8 +228,12 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
         visitor.visit_unit()
     }
 
+    typed_scalars! {
+        deserialize_bool deserialize_i32 deserialize_i64 deserialize_u16 deserialize_u32 deserialize_u64
+    }
+
     forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf
+        i8 i16 i128 u8 u128 f32 f64 char str string bytes byte_buf
         unit unit_struct seq tuple tuple_struct map struct identifier
     }
 }

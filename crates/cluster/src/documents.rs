@@ -8,12 +8,17 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use k8s_openapi::api::apps::v1::{DaemonSet, StatefulSet};
+use k8s_openapi::api::core::v1::Secret;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::decode::{decode, field_path};
+use crate::decode::{decode, decode_noting_ignored, field_path};
 use crate::directory::{MAX_DEPTH, MAX_FILE_BYTES};
 use crate::encoding;
-use crate::object::Object;
+use crate::kinds::known;
+use crate::object::{Object, with_type};
 use crate::parse::{self, Format, Item};
 use crate::problem::{Problem, Severity};
 use crate::tree::{self, Node, Step};
@@ -93,6 +98,52 @@ impl Document {
             }
         }
         (typed, problems)
+    }
+
+    /// Checks an object of a kind that sources do not read against its type. Unknown fields are warnings.
+    pub fn check<T: DeserializeOwned>(&self) -> Vec<Problem> {
+        let text = self.value.to_string();
+        let faults = match tree::from_json(&text).map(|node| decode_noting_ignored::<T>(&node)) {
+            Err(error) => vec![(Severity::Error, None, error.reason)],
+            Ok(Err(error)) => vec![(Severity::Error, error.field(), error.reason)],
+            Ok(Ok((_, ignored))) => {
+                let fields = ignored
+                    .iter()
+                    .map(|ignored| Some(field_path(&ignored.path)));
+                let unknown = |field| (Severity::Warning, field, "unknown field".to_owned());
+                fields.map(unknown).collect()
+            }
+        };
+        let problem = |(severity, field, reason): (_, Option<String>, _)| Problem {
+            severity,
+            file: self.file.clone(),
+            line: self.line(field.as_deref().unwrap_or_default()),
+            object: None,
+            field,
+            reason,
+        };
+        faults.into_iter().map(problem).collect()
+    }
+}
+
+/// Replaces spellings such as `yes` and `80.0` by the booleans and integers that the typed form has in their place.
+fn adopt_scalars<T: DeserializeOwned + Serialize>(written: &mut Value, node: &Node<'_>) {
+    fn adopt(written: &mut Value, typed: &Value) {
+        match written {
+            Value::Object(fields) => fields
+                .iter_mut()
+                .for_each(|(key, field)| adopt(field, &typed[key])),
+            Value::Array(items) => items
+                .iter_mut()
+                .enumerate()
+                .for_each(|(at, item)| adopt(item, &typed[at])),
+            Value::Null => {}
+            _ if typed.is_boolean() || typed.is_i64() => *written = typed.clone(),
+            _ => {}
+        }
+    }
+    if let Ok(typed) = decode::<T>(node) {
+        adopt(written, &serde_json::to_value(typed).unwrap_or_default());
     }
 }
 
@@ -213,11 +264,21 @@ impl Documents {
         };
         fields.insert("apiVersion".to_owned(), version.into());
         fields.insert("kind".to_owned(), kind.into());
+        let mut value = fields.into();
+        match (known::find(version, kind), kind) {
+            (known::Found::Read(kind), _) => {
+                with_type!(kind, T => adopt_scalars::<T>(&mut value, node))
+            }
+            (_, "StatefulSet") => adopt_scalars::<StatefulSet>(&mut value, node),
+            (_, "DaemonSet") => adopt_scalars::<DaemonSet>(&mut value, node),
+            (_, "Secret") => adopt_scalars::<Secret>(&mut value, node),
+            _ => {}
+        }
         let mut lines = HashMap::new();
         add_lines(node, offset, &mut Vec::new(), &mut lines);
         self.objects.push(Document {
             file: file.to_owned(),
-            value: fields.into(),
+            value,
             lines,
         });
     }
@@ -275,7 +336,10 @@ mod tests {
         let yaml = format!("{A}---\n{B}\n");
         let json_a = B.replace("\"b\"", "\"a\"");
         let list = format!(r#"{{"apiVersion": "v1", "kind": "List", "items": [{json_a}, {B}]}}"#);
-        let forms: [(&str, Vec<u8>); 11] = [
+        let forms: [(&str, Vec<u8>); 14] = [
+            ("cr.yaml", yaml.replace('\n', "\r").into()),
+            ("marker.yaml", format!("---# a\n{A}---# b\n{B}").into()),
+            ("latin1.yaml", [b"# caf\xe9\n", yaml.as_bytes()].concat()),
             ("crlf.yaml", yaml.replace('\n', "\r\n").into()),
             ("little.yaml", utf16(&yaml, u16::to_le_bytes)),
             ("big.yml", utf16(&yaml, u16::to_be_bytes)),
@@ -357,6 +421,18 @@ mod tests {
             );
             assert!(problems[0].starts_with(expected), "{problems:?}");
         }
+    }
+
+    #[test]
+    fn yaml_1_1_scalars_take_the_type_of_their_field() {
+        let pod = "apiVersion: v1\nkind: Pod\nmetadata: {name: n, labels: {a: yes, b: 1_0}}\n\
+                   spec: {hostNetwork: yes, hostPID: Off, priority: 1_000, activeDeadlineSeconds: 8.0, containers: []}";
+        let read = Documents::parse("x.yaml", pod.as_bytes());
+        let expected = serde_json::json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "n", "labels": {"a": "yes", "b": "1_0"}},
+            "spec": {"hostNetwork": true, "hostPID": false, "priority": 1000, "activeDeadlineSeconds": 8, "containers": []},
+        });
+        assert_eq!(read.objects[0].value, expected);
     }
 
     #[test]

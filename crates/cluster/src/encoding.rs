@@ -33,11 +33,18 @@ pub(crate) fn text(bytes: Vec<u8>) -> Result<String, String> {
     let text = match bytes.as_slice() {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        _ => String::from_utf8(bytes).map_err(|error| {
-            let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-            let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-            format!("not valid UTF-8 in line {line}")
-        })?,
+        _ => String::from_utf8(bytes).or_else(|error| with_legacy_comments(error.as_bytes()))?,
+    };
+    // YAML also ends lines with a lone CR, and kubectl takes a comment right after a document marker.
+    let text = match text.contains('\n') {
+        true => text,
+        false => text.replace('\r', "\n"),
+    };
+    let text = match text.contains("---#") {
+        true => format!("\n{text}")
+            .replace("\n---#", "\n--- #")
+            .split_off(1),
+        false => text,
     };
     if !text.contains(BYTE_ORDER_MARK) {
         return Ok(text);
@@ -46,6 +53,23 @@ pub(crate) fn text(bytes: Vec<u8>) -> Result<String, String> {
     Ok(lines
         .map(|line| line.trim_start_matches(BYTE_ORDER_MARK))
         .collect())
+}
+
+/// Accepts bytes of another encoding, such as Latin-1, where they only stand in comments.
+fn with_legacy_comments(bytes: &[u8]) -> Result<String, String> {
+    for (line, number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
+        let Some(chunk) = line.utf8_chunks().next() else {
+            continue;
+        };
+        let in_comment = chunk
+            .valid()
+            .split([' ', '\t'])
+            .any(|word| word.starts_with('#'));
+        if !chunk.invalid().is_empty() && !in_comment {
+            return Err(format!("not valid UTF-8 in line {number}"));
+        }
+    }
+    Ok(String::from_utf8_lossy(bytes).into_owned())
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {

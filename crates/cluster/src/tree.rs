@@ -2,8 +2,9 @@
 //! The text of one document as a tree whose nodes know their line.
 //!
 //! YAML and JSON end up in the same tree, so that all that follows has one way to read and one way to say where
-//! something is wrong. YAML scalars are resolved by the core schema of YAML 1.2: `yes` and `on` are text. Bounds hold
-//! for nesting and for what aliases may expand to.
+//! something is wrong. Scalars and merge keys mean what they mean to kubectl, with one exception: `yes`, `on` and `1_000`
+//! stay text here, and become a boolean or a number only in a field of that type ([`typed_scalar`]). Bounds hold for
+//! nesting and for what aliases may expand to.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -22,6 +23,9 @@ pub(crate) const MAX_COPIED_BYTES: usize = 32 << 20;
 /// What a node counts towards that limit, besides its text.
 const NODE_BYTES: usize = 32;
 
+/// Tags that give a scalar its type even if it is quoted.
+const SCALAR_TAGS: [&str; 3] = ["bool", "int", "float"];
+
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Node<'i> {
     /// Counted from 1; 0 when unknown, as in JSON until somebody asks.
@@ -37,6 +41,8 @@ pub(crate) enum Value<'i> {
     Unsigned(u64),
     Float(f64),
     Text(Cow<'i, str>),
+    /// An unquoted scalar such as `yes`: text, except in a field of the type that [`typed_scalar`] gives it.
+    Ambiguous(Cow<'i, str>),
     Sequence(Vec<Node<'i>>),
     Mapping(Vec<(Cow<'i, str>, Node<'i>)>),
 }
@@ -54,7 +60,7 @@ impl<'i> Node<'i> {
 
     pub(crate) fn text(&self) -> Option<&str> {
         match &self.value {
-            Value::Text(text) => Some(text),
+            Value::Text(text) | Value::Ambiguous(text) => Some(text),
             _ => None,
         }
     }
@@ -66,7 +72,7 @@ impl<'i> Node<'i> {
     /// What a copy counts towards [`MAX_COPIED_BYTES`].
     fn size(&self) -> usize {
         let content = match &self.value {
-            Value::Text(text) => text.len(),
+            Value::Text(text) | Value::Ambiguous(text) => text.len(),
             Value::Sequence(items) => items.iter().map(Self::size).sum(),
             Value::Mapping(entries) => {
                 let sizes = entries.iter().map(|(key, node)| key.len() + node.size());
@@ -161,14 +167,15 @@ enum Content<'i> {
     Sequence(Vec<Node<'i>>),
     Mapping {
         entries: Vec<(Cow<'i, str>, Node<'i>)>,
-        merges: Vec<Node<'i>>,
+        /// Each with the number of entries that precede it.
+        merges: Vec<(usize, Node<'i>)>,
         key: Option<Key<'i>>,
     },
 }
 
 enum Key<'i> {
     Field(Cow<'i, str>),
-    /// `<<`: the value's entries are taken over unless they are given here.
+    /// `<<`: the value's entries are taken over.
     Merge,
 }
 
@@ -227,18 +234,10 @@ impl<'i> Builder<'i, '_> {
         let value = match content {
             Content::Sequence(items) => Value::Sequence(items),
             Content::Mapping {
-                mut entries,
-                merges,
-                ..
+                entries, merges, ..
             } => {
                 refuse_duplicates(&entries)?;
-                if !merges.is_empty() {
-                    let mut keys = entries.iter().map(|(key, _)| key.clone()).collect();
-                    for merge in merges {
-                        merge_into(&mut entries, &mut keys, merge)?;
-                    }
-                }
-                Value::Mapping(entries)
+                Value::Mapping(merged(entries, merges)?)
             }
         };
         self.place(Node { line, value }, anchor)
@@ -301,7 +300,11 @@ impl<'i> Builder<'i, '_> {
         }) = self.open.last_mut()
         {
             let merge = text == "<<" && style == ScalarStyle::Plain;
+            let anchored = (anchor != 0).then(|| Value::Text(text.clone()));
             *key = Some(if merge { Key::Merge } else { Key::Field(text) });
+            if let Some(value) = anchored {
+                self.remember(&Node { line, value }, anchor);
+            }
             return Ok(());
         }
         let value = match tag {
@@ -312,17 +315,28 @@ impl<'i> Builder<'i, '_> {
                 ));
             }
             Some(tag) if tag.is_yaml_core_schema_tag("str") => Value::Text(text),
+            Some(tag)
+                if SCALAR_TAGS
+                    .iter()
+                    .any(|name| tag.is_yaml_core_schema_tag(name)) =>
+            {
+                typed_scalar(&text).unwrap_or_else(|| resolve(text))
+            }
             _ if style == ScalarStyle::Plain => resolve(text),
             _ => Value::Text(text),
         };
         self.place(Node { line, value }, anchor)
     }
 
-    /// Puts a finished node where it belongs: into the innermost open collection, or out as a document.
-    fn place(&mut self, node: Node<'i>, anchor: usize) -> Result<(), SyntaxError> {
+    fn remember(&mut self, node: &Node<'i>, anchor: usize) {
         if anchor != 0 && self.charge(node.line, |_| node.size()) {
             self.anchors.insert(anchor, node.clone());
         }
+    }
+
+    /// Puts a finished node where it belongs: into the innermost open collection, or out as a document.
+    fn place(&mut self, node: Node<'i>, anchor: usize) -> Result<(), SyntaxError> {
+        self.remember(&node, anchor);
         match self.open.last_mut().map(|open| &mut open.content) {
             None => self.documents.nodes.push(node),
             Some(Content::Sequence(items)) => items.push(node),
@@ -332,7 +346,7 @@ impl<'i> Builder<'i, '_> {
                 key,
             }) => match key.take() {
                 Some(Key::Field(name)) => entries.push((name, node)),
-                Some(Key::Merge) => merges.push(node),
+                Some(Key::Merge) => merges.push((entries.len(), node)),
                 None => return Err(SyntaxError::new(node.line, "a key must be a plain text")),
             },
         }
@@ -365,6 +379,28 @@ fn refuse_duplicates(entries: &[(Cow<'_, str>, Node<'_>)]) -> Result<(), SyntaxE
     }
 }
 
+type Entries<'i> = Vec<(Cow<'i, str>, Node<'i>)>;
+
+/// Applies merge keys as kubectl does: what is written later wins, also a `<<` over the entries before it.
+fn merged<'i>(
+    mut own: Entries<'i>,
+    merges: Vec<(usize, Node<'i>)>,
+) -> Result<Entries<'i>, SyntaxError> {
+    if merges.is_empty() {
+        return Ok(own);
+    }
+    let (mut entries, mut keys) = (Vec::new(), HashSet::new());
+    for (position, merge) in merges.into_iter().rev() {
+        entries.extend(
+            own.drain(position..)
+                .filter(|(key, _)| keys.insert(key.clone())),
+        );
+        merge_into(&mut entries, &mut keys, merge)?;
+    }
+    entries.extend(own.into_iter().filter(|(key, _)| keys.insert(key.clone())));
+    Ok(entries)
+}
+
 fn merge_into<'i>(
     entries: &mut Vec<(Cow<'i, str>, Node<'i>)>,
     keys: &mut HashSet<Cow<'i, str>>,
@@ -395,8 +431,35 @@ fn resolve(text: Cow<'_, str>) -> Value<'_> {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
         "true" | "True" | "TRUE" => Value::Bool(true),
         "false" | "False" | "FALSE" => Value::Bool(false),
+        other if typed_scalar(other).is_some() => Value::Ambiguous(text),
         other => number(other).unwrap_or(Value::Text(text)),
     }
+}
+
+/// The boolean or integer that YAML 1.1 sees in a scalar that is text in YAML 1.2.
+pub(crate) fn typed_scalar(text: &str) -> Option<Value<'static>> {
+    match text {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(Value::Bool(true)),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Some(Value::Bool(false)),
+        _ if !text.starts_with(|first| matches!(first, '0'..='9' | '+' | '-')) => None,
+        _ if number(text).is_some() => None,
+        _ => integer(&text.replace('_', "").to_ascii_lowercase()).map(Value::Integer),
+    }
+}
+
+/// An integer with an optional sign, in the base that its prefix names. A leading zero means octal.
+fn integer(text: &str) -> Option<i64> {
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let (radix, digits) = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8)]
+        .into_iter()
+        .find_map(|(prefix, radix)| Some((radix, unsigned.strip_prefix(prefix)?)))
+        .unwrap_or((10, unsigned));
+    let magnitude = i64::try_from(u64::from_str_radix(digits, radix).ok()?).ok()?;
+    Some(if text.starts_with('-') {
+        -magnitude
+    } else {
+        magnitude
+    })
 }
 
 fn number(text: &str) -> Option<Value<'static>> {
@@ -414,7 +477,8 @@ fn number(text: &str) -> Option<Value<'static>> {
     {
         return None;
     }
-    text.parse()
+    integer(text)
+        .map_or_else(|| text.parse(), Ok)
         .map(Value::Integer)
         .or_else(|_| text.parse().map(Value::Unsigned))
         .or_else(|_| text.parse().map(Value::Float))

@@ -140,7 +140,7 @@ fn converted(value: &Value<'_>) -> Option<Value<'static>> {
         Value::Integer(value) => value.to_string(),
         Value::Unsigned(value) => value.to_string(),
         Value::Float(value) => format!("{value:?}"),
-        Value::Null | Value::Sequence(_) | Value::Mapping(_) => return None,
+        Value::Null | Value::Ambiguous(_) | Value::Sequence(_) | Value::Mapping(_) => return None,
     };
     Some(Value::Text(text.into()))
 }

@@ -16,12 +16,18 @@ fn yaml(text: &str) -> Result<serde_json::Value, SyntaxError> {
 }
 
 #[test]
-fn plain_scalars_are_resolved_by_the_core_schema() {
+fn plain_scalars_are_resolved() {
     for (text, expected) in [
         ("80", serde_json::json!(80)),
         ("-1", serde_json::json!(-1)),
         ("0x1F", serde_json::json!(31)),
         ("0o17", serde_json::json!(15)),
+        ("0644", serde_json::json!(420)),
+        ("-010", serde_json::json!(-8)),
+        ("089", serde_json::json!(89)),
+        ("0", serde_json::json!(0)),
+        ("!!int '5'", serde_json::json!(5)),
+        ("!!bool yes", serde_json::json!(true)),
         ("1.5", serde_json::json!(1.5)),
         ("18446744073709551615", serde_json::json!(u64::MAX)),
         ("true", serde_json::json!(true)),
@@ -51,6 +57,22 @@ fn anchors_and_merge_keys_are_expanded_and_own_entries_win() {
         yaml(text).unwrap(),
         serde_json::json!({"base": {"a": 1, "b": 2}, "merged": {"b": 3, "a": 1}, "copy": {"a": 1, "b": 2}})
     );
+}
+
+/// The expected values are what kubectl prints.
+#[test]
+fn later_entries_win_over_earlier_ones_in_a_merge() {
+    for (mapping, expected) in [
+        ("{a: 2, <<: *b}", 1),
+        ("{<<: *b, <<: *c}", 3),
+        ("{<<: [*b, *c]}", 1),
+        ("{<<: *b, a: 2}", 2),
+    ] {
+        let text = format!("b: &b {{&k a: 1}}\nc: &c {{a: 3}}\nkey: *k\nm: {mapping}\n");
+        let read = yaml(&text).unwrap();
+        assert_eq!(read["m"], serde_json::json!({"a": expected}), "{mapping}");
+        assert_eq!(read["key"], "a");
+    }
 }
 
 #[test]
