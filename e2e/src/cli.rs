@@ -3,11 +3,13 @@
 //!
 //! Commands that enter namespaces do so before anything starts a thread; the others may use a runtime.
 
+mod capture;
 mod grammar;
+mod kubectl;
 mod objects;
+mod pods;
 
 use std::io::{IsTerminal as _, Write as _};
-use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
@@ -17,16 +19,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 pub use self::grammar::Output;
-use self::grammar::{CaptureArguments, Cli, Exec, Up, Verb};
+use self::grammar::{Cli, Up, Verb};
 use crate::bench::data_path::load;
 use crate::environment::Environment;
 use crate::handle::{Access, Lab, Start};
 use crate::lab::LabOptions;
-use crate::launch::{Launch, Surroundings};
 use crate::namespaces::Joining;
-use crate::sniff::{Capture, Limits, Show};
 use crate::state::{Disks, StateDir, process_start};
-use crate::topology::{Layout, Place};
+use crate::table::printable;
+use crate::topology::Layout;
 use crate::traffic::client::converse;
 use crate::traffic::server::serve;
 use crate::{
@@ -39,7 +40,8 @@ pub fn main() -> ExitCode {
     match run(cli) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("e2e: {error:#}");
+            let lines: Vec<_> = format!("{error:#}").lines().map(printable).collect();
+            eprintln!("e2e: {}", lines.join("\n"));
             ExitCode::FAILURE
         }
     }
@@ -50,31 +52,24 @@ fn run(cli: Cli) -> Result<ExitCode> {
     let name = cli.lab;
     match cli.command {
         Verb::Up(up) => start(&environment, &name, &up),
-        Verb::Exec(exec) => execute(&environment, &name, exec),
-        Verb::Apply { file, cluster } => {
-            let access = Access::to_running(&environment, &name)?;
-            objects::apply(&access.in_cluster(cluster), &file)
+        Verb::Exec(exec) => exec.run(&environment, &name),
+        Verb::Apply(apply) => apply.run(&Access::to_running(&environment, &name)?),
+        Verb::Delete(delete) => delete.run(&Access::to_running(&environment, &name)?),
+        Verb::Label(label) => label.run(&Access::to_running(&environment, &name)?),
+        Verb::Status { output } => {
+            show_status(&environment, &name, output).or_else(unless_reader_left)
         }
-        Verb::Delete {
-            kind,
-            name: object,
-            cluster,
-        } => {
-            let access = Access::to_running(&environment, &name)?;
-            objects::delete(&access.in_cluster(cluster), &kind, &object)
+        Verb::ListWorkloads => {
+            let state = StateDir::of_lab(&environment.state_root()?, &name)?;
+            objects::join_control_plane(&state)?;
+            let workloads = runtime()?.block_on(status::workloads::list(&state))?;
+            println!("{}", serde_json::to_string(&workloads)?);
+            Ok(ExitCode::SUCCESS)
         }
-        Verb::Label {
-            kind,
-            name: object,
-            labels,
-            cluster,
-        } => {
-            let access = Access::to_running(&environment, &name)?;
-            objects::label(&access.in_cluster(cluster), &kind, &object, &labels)
-        }
-        Verb::Status { output } => show_status(&environment, &name, output),
-        Verb::Capture(arguments) => capture(&environment, &name, &arguments),
-        Verb::Logs { name: log } => logs(&environment, &name, &log),
+        Verb::Capture(arguments) => capture::run(&environment, &name, &arguments),
+        Verb::Logs(logs) => logs
+            .run(&Access::to_running(&environment, &name)?)
+            .or_else(unless_reader_left),
         Verb::Kill {
             name: victim,
             stay_down,
@@ -118,6 +113,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
             Access::to_running(&environment, &name)?.reboot(node)?;
             Ok(ExitCode::SUCCESS)
         }
+        Verb::Kubectl { arguments } => kubectl::run(&environment, &name, &arguments),
         Verb::Down => down(&environment, &name),
         Verb::Traffic(conversation) => {
             report(runtime()?.block_on(local(async { converse(&conversation).await })))
@@ -154,8 +150,8 @@ fn run(cli: Cli) -> Result<ExitCode> {
                 ExitCode::FAILURE
             })
         }
-        Verb::ServeDns => runtime()?
-            .block_on(local(crate::dns::server::serve()))
+        Verb::ServeDns { state } => runtime()?
+            .block_on(local(crate::dns::server::serve(state)))
             .map(|()| ExitCode::SUCCESS),
         Verb::BenchServe => {
             raise_file_limit();
@@ -248,6 +244,10 @@ fn start(environment: &Environment, name: &str, up: &Up) -> Result<ExitCode> {
         keep: up.keep,
         disks: Disks::Shared,
         api_server: up.api_server,
+    };
+    let environment = &match up.api_server {
+        true => crate::tools::with_gateway_api(environment)?,
+        false => environment.clone(),
     };
     let mut lab = Lab::start(environment, &options, |line| eprintln!("  {line}"))?;
     let _link = up.link.as_ref().map(|terms| lab.link(terms)).transpose()?;
@@ -348,104 +348,25 @@ fn enter_lab(options: &LabOptions) -> Result<ExitCode> {
     outcome
 }
 
-fn execute(environment: &Environment, name: &str, exec: Exec) -> Result<ExitCode> {
-    let state = StateDir::of_lab(&environment.state_root()?, name)?;
-    if let Place::Pod(pod) = &exec.place {
-        state.read_pod(pod)?;
-    }
-    let record = namespaces::join_lab(&state, Joining::FilesAndProcesses)?;
-    let netns = match &exec.place {
-        // A pod may live in its node's namespace.
-        Place::Pod(pod) => state.read_pod(pod)?.netns,
-        place => state.netns(place),
-    };
-    let (program, arguments) = exec.command.split_first().context("no command given")?;
-    let program = if program == "e2e" {
-        record.executable.clone().into_os_string()
-    } else {
-        program.clone()
-    };
-    let resolv_conf = match &exec.place {
-        Place::Pod(pod) => Some(state.resolv_conf_of(pod)).filter(|path| path.exists()),
-        _ => None,
-    };
-    let mut command = Launch::command(
-        &record.executable,
-        Surroundings {
-            netns: Some(&netns),
-            resolv_conf: resolv_conf.as_deref(),
-            cgroup: None,
-        },
-        &crate::launch::Grant::Everything,
-        Path::new(&program),
-    );
-    command.args(arguments);
-    namespaces::run_through(command)
-}
-
 fn show_status(environment: &Environment, name: &str, output: Output) -> Result<ExitCode> {
     let access = Access::to_running(environment, name)?;
     let status = runtime()?.block_on(status::gather(&access))?;
-    match output {
-        Output::Json => println!("{}", serde_json::to_string_pretty(&status)?),
-        Output::Table => print!("{}", status.table()),
-    }
+    let text = match output {
+        Output::Json => serde_json::to_string_pretty(&status)? + "\n",
+        Output::Table => status::tables(&status),
+    };
+    std::io::stdout()
+        .write_all(text.as_bytes())
+        .context("output")?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn capture(
-    environment: &Environment,
-    name: &str,
-    arguments: &CaptureArguments,
-) -> Result<ExitCode> {
-    let state = StateDir::of_lab(&environment.state_root()?, name)?;
-    namespaces::join_lab(&state, Joining::Files)?;
-    namespaces::join_network(&state.netns(&Place::Node(arguments.node)))?;
-    let mut capture = Capture::open(arguments.node, arguments.marker.as_deref())?;
-    let show = match (arguments.flows, arguments.output) {
-        (true, _) => Show::Nothing,
-        (false, Output::Table) => Show::Packets,
-        (false, Output::Json) => Show::PacketsAsJson,
-    };
-    let mut out = std::io::stdout();
-    // Whoever started this waits for the line before it sends anything.
-    match arguments.output {
-        Output::Json => println!("{{\"capturing\":\"{}\"}}", arguments.node),
-        Output::Table => eprintln!("capturing on {}; Ctrl-C ends it", arguments.node),
+/// Output that a reader such as `head` no longer takes is no failure.
+fn unless_reader_left(error: anyhow::Error) -> Result<ExitCode> {
+    match error.downcast_ref().map(std::io::Error::kind) {
+        Some(std::io::ErrorKind::BrokenPipe) => Ok(ExitCode::SUCCESS),
+        _ => Err(error),
     }
-    out.flush().context("output")?;
-    let limits = Limits {
-        packets: arguments.count,
-        time: arguments.seconds.map(Duration::from_secs),
-    };
-    // A terminal is no signal to end; a pipe that closes is.
-    let input = std::io::stdin();
-    let until = match input.is_terminal() {
-        true => None,
-        false => Some(
-            std::os::fd::AsFd::as_fd(&input)
-                .try_clone_to_owned()
-                .context("standard input")?,
-        ),
-    };
-    let until = until.filter(|_| arguments.flows);
-    capture.run(limits, show, until.as_ref(), &mut out)?;
-    let traffic = capture.traffic();
-    match (arguments.flows, arguments.output) {
-        (true, Output::Json) => println!("{}", serde_json::to_string(&traffic)?),
-        (true, Output::Table) => print!("{}", status::flows_table(&traffic)),
-        _ => {}
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-fn logs(environment: &Environment, name: &str, log: &str) -> Result<ExitCode> {
-    let access = Access::to_running(environment, name)?;
-    let path = access.log_path(log)?;
-    let mut file =
-        std::fs::File::open(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    std::io::copy(&mut file, &mut std::io::stdout()).context("output")?;
-    Ok(ExitCode::SUCCESS)
 }
 
 fn down(environment: &Environment, name: &str) -> Result<ExitCode> {

@@ -5,16 +5,23 @@
 //! deleting it removes a file. What is applied is read by the same code that the control plane reads it with, before
 //! anything is stored: a mistake is answered with file, line, object and field.
 
+pub mod assigned;
+mod input;
+mod key;
+mod labels;
 pub mod served;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
-use cluster::{Directory, Event, Kind, Object, ObjectKey, Severity};
+use anyhow::{Context as _, Result, bail};
+use cluster::{Directory, Documents, Event, Kind, Object, ObjectKey};
 use serde_json::{Map, Value, json};
 
-use crate::state::write_atomically;
+pub use self::input::{Input, keys};
+pub use self::key::{Key, StoredKind};
+pub use self::labels::Labels;
 use crate::topology::{Cluster, Node};
 
 /// The cluster every lab starts with, in the order to read it.
@@ -57,7 +64,7 @@ pub fn on_nodes(text: &str, nodes: &[Node]) -> Result<String> {
 /// What became of one applied object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    pub key: ObjectKey,
+    pub key: Key,
     pub outcome: Outcome,
 }
 
@@ -66,6 +73,8 @@ pub enum Outcome {
     Created,
     Configured,
     Unchanged,
+    /// Of a kind that the mesh does not support, and so kept from the API server.
+    Skipped,
 }
 
 impl std::fmt::Display for Applied {
@@ -74,22 +83,25 @@ impl std::fmt::Display for Applied {
             Outcome::Created => "created",
             Outcome::Configured => "configured",
             Outcome::Unchanged => "unchanged",
+            Outcome::Skipped => "skipped",
         };
         write!(f, "{} {outcome}", self.key)
     }
 }
 
-/// Checks the text of a manifest file and stores its objects in `directory`. All or nothing.
-pub async fn apply(directory: &Path, name: &str, text: &str) -> Result<Vec<Applied>> {
-    let objects = validate(name, text).await?;
-    let documents = documents(text).with_context(|| format!("{name} is neither YAML nor JSON"))?;
+/// Stores checked objects in `directory`.
+pub fn apply_input(directory: &Path, input: &Input) -> Result<Vec<Applied>> {
+    let _lock = assigned::lock(directory)?;
     let mut stored = Vec::new();
-    for mut document in documents {
-        let key = key_of(&document, &objects)?;
+    for (key, mut document) in input.objects.iter().cloned() {
         let path = file_of(directory, &key);
         // What is on its way out is another object already.
         let old = read_stored(&path).filter(|old| !is_leaving(old));
-        complete(&mut document, &key, old.as_ref());
+        complete(&mut document, old.as_ref());
+        if let Some(old) = &old {
+            assigned::keep(&mut document, old);
+            Labels::carry_over(old, &mut document).with_context(|| key.to_string())?;
+        }
         let outcome = match &old {
             None => Outcome::Created,
             Some(old) if *old == document => Outcome::Unchanged,
@@ -105,50 +117,35 @@ pub async fn apply(directory: &Path, name: &str, text: &str) -> Result<Vec<Appli
     Ok(stored.into_iter().map(|(_, _, applied)| applied).collect())
 }
 
-/// Labels to give, and those to take away.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Labels(BTreeMap<String, Option<String>>);
-
-impl Labels {
-    /// Of the words `NAME=VALUE` and `NAME-`.
-    pub fn read(words: &[String]) -> Result<Self> {
-        let read = words.iter().map(|word| {
-            let label = match word.split_once('=') {
-                Some((name, value)) => Some((name.to_owned(), Some(value.to_owned()))),
-                None => word.strip_suffix('-').map(|name| (name.to_owned(), None)),
-            };
-            label
-                .filter(|(name, _)| !name.is_empty())
-                .with_context(|| format!("`{word}`: expected NAME=VALUE, or NAME- to take it away"))
-        });
-        read.collect::<Result<_>>().map(Self)
-    }
+/// A note for each namespace that objects are in and that neither the cluster nor the input has.
+pub fn missing_namespaces(directory: &Path, input: &Input) -> Vec<String> {
+    let keys = || input.objects.iter().map(|(key, _)| key);
+    let namespaces: BTreeSet<_> = keys().filter_map(|key| key.namespace.as_ref()).collect();
+    let missing = namespaces.into_iter().filter(|name| {
+        let namespace = Key::from(&ObjectKey::cluster_wide(Kind::Namespace, *name));
+        !keys().any(|key| *key == namespace) && !file_of(directory, namespace).exists()
+    });
+    missing.map(|name| format!("there is no Namespace {name}: the lab creates it without labels, so outside of the mesh")).collect()
 }
 
-/// Gives an object labels and takes others away. Says so if there is none.
-pub fn label(directory: &Path, key: &ObjectKey, labels: &Labels) -> Result<()> {
+/// Changes the labels of an object, which must exist.
+pub fn label(directory: &Path, key: &Key, labels: &Labels) -> Result<()> {
+    let _lock = assigned::lock(directory)?;
     let path = file_of(directory, key);
     let mut object =
         read_stored(&path).with_context(|| format!("there is no {key} in this lab"))?;
-    let metadata = object["metadata"].as_object_mut();
-    let metadata = metadata.with_context(|| format!("{key} has no metadata"))?;
-    let held = metadata.entry("labels").or_insert_with(|| json!({}));
-    let held = held.as_object_mut();
-    let held = held.with_context(|| format!("{key}: metadata.labels: is no map"))?;
-    for (name, value) in &labels.0 {
-        match value {
-            Some(value) => held.insert(name.clone(), json!(value)),
-            None => held.remove(name),
-        };
-    }
+    labels
+        .change(&mut object)
+        .with_context(|| key.to_string())?;
     store(&path, &object)
 }
 
 /// Removes an object. Says so if there is none. A pod that runs on a node is only marked, as an API server does it: its
 /// kubelet ends it first, and then [`finalize`]s it.
-pub fn delete(directory: &Path, key: &ObjectKey) -> Result<()> {
-    let path = file_of(directory, key);
-    if key.kind == Kind::Pod
+pub fn delete(directory: &Path, key: impl Into<Key>) -> Result<()> {
+    let key = key.into();
+    let path = file_of(directory, &key);
+    if key.kind == Kind::Pod.into()
         && let Some(mut pod) = read_stored(&path)
         && let Some(marked) = mark_deleted(&mut pod)
     {
@@ -193,20 +190,27 @@ fn is_leaving(pod: &Value) -> bool {
 }
 
 /// The object with this key, if there is one.
-pub fn stored(directory: &Path, key: &ObjectKey) -> Option<Value> {
+pub fn stored(directory: &Path, key: impl Into<Key>) -> Option<Value> {
     read_stored(&file_of(directory, key))
 }
 
 /// The object in a file, if there is one.
 fn read_stored(path: &Path) -> Option<Value> {
-    std::fs::read_to_string(path)
-        .ok()
-        .and_then(|text| documents_of_one(&text))
+    Some(Documents::read([path]).objects.pop()?.value)
 }
 
-fn store(path: &Path, document: &Value) -> Result<()> {
+/// Replaces an object's file atomically. Only its owner may read it, as it may hold a Secret.
+pub fn store(path: &Path, document: &Value) -> Result<()> {
     let text = serde_saphyr::to_string(document).context("cannot print an object as YAML")?;
-    write_atomically(path, text.as_bytes())
+    let folder = path.parent().context("a file in no folder")?;
+    let write = || -> std::io::Result<()> {
+        // A hidden file with mode 0600.
+        let mut file = tempfile::NamedTempFile::with_prefix_in(".", folder)?;
+        file.write_all(text.as_bytes())?;
+        file.persist(path)?;
+        Ok(())
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Reads every object of a directory once, with the problems found in it.
@@ -218,45 +222,6 @@ pub async fn read_all(directory: &Path) -> Result<(Vec<Object>, Vec<cluster::Pro
         Event::Deleted(_) => None,
     });
     Ok((objects.collect(), batch.problems))
-}
-
-/// A key from what a person types: kinds in any case and in the plural, a name with or without namespace.
-pub fn parse_key(kind: &str, name: &str) -> Result<ObjectKey> {
-    let wanted = kind.to_ascii_lowercase();
-    let found = Kind::ALL.iter().copied().find(|kind| {
-        let known = kind.as_str().to_ascii_lowercase();
-        let plurals = [
-            format!("{known}s"),
-            format!("{known}es"),
-            known
-                .strip_suffix('y')
-                .map(|stem| format!("{stem}ies"))
-                .unwrap_or_default(),
-        ];
-        wanted == known || wanted == short_name(*kind) || plurals.contains(&wanted)
-    });
-    let Some(kind) = found else {
-        let kinds: Vec<&str> = Kind::ALL.iter().map(|kind| kind.as_str()).collect();
-        bail!(
-            "`{kind}` is no kind that the lab knows; there are: {}",
-            kinds.join(", ")
-        )
-    };
-    let pod: crate::topology::PodName = name.parse().map_err(anyhow::Error::msg)?;
-    Ok(match kind.scope() {
-        cluster::object::Scope::Cluster => ObjectKey::cluster_wide(kind, name),
-        cluster::object::Scope::Namespace => ObjectKey::namespaced(kind, pod.namespace, pod.name),
-    })
-}
-
-fn short_name(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Namespace => "ns",
-        Kind::Service => "svc",
-        Kind::ServiceAccount => "sa",
-        Kind::Pod => "po",
-        _ => "-",
-    }
 }
 
 /// A random version 4 UUID.
@@ -275,40 +240,8 @@ pub fn random_uid() -> String {
     )
 }
 
-/// Has the cluster crate read the text by itself, and refuses what it complains of.
-async fn validate(name: &str, text: &str) -> Result<Vec<Object>> {
-    let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
-    let file = Path::new(name)
-        .file_name()
-        .and_then(|name| name.to_str())
-        .unwrap_or("stdin.yaml");
-    // Hidden files are no manifests to a directory, but a file that is named by hand is one whatever its name.
-    let file = file.trim_start_matches('.');
-    let file = if file.ends_with(".json") || file.ends_with(".yml") || file.ends_with(".yaml") {
-        file.into()
-    } else {
-        format!("{file}.yaml")
-    };
-    std::fs::write(folder.path().join(&file), text).context("cannot store a copy to check")?;
-    let (objects, problems) = read_all(folder.path()).await?;
-    let errors: Vec<String> = problems
-        .iter()
-        .filter(|problem| problem.severity != Severity::Info)
-        .map(ToString::to_string)
-        .collect();
-    ensure!(
-        errors.is_empty(),
-        "nothing was applied:\n  {}",
-        errors.join("\n  ")
-    );
-    ensure!(
-        !objects.is_empty(),
-        "{name} holds no object of a kind that the lab knows"
-    );
-    Ok(objects)
-}
-
-/// Every object of a text, lists taken apart.
+/// Every YAML document of one of the project's own files or of a tool's output, lists taken apart. Users' files are
+/// read by [`Documents`].
 pub fn documents(text: &str) -> Result<Vec<Value>> {
     // A label whose value is `y` or `on` is text; only true and false are booleans.
     let options = serde_saphyr::options! { strict_booleans: true };
@@ -332,35 +265,12 @@ pub fn documents(text: &str) -> Result<Vec<Value>> {
     Ok(documents)
 }
 
-fn documents_of_one(text: &str) -> Option<Value> {
-    documents(text).ok()?.pop()
-}
-
-/// The key of a document, by the object that was read from it.
-fn key_of(document: &Value, objects: &[Object]) -> Result<ObjectKey> {
-    let metadata = &document["metadata"];
-    let (kind, name, namespace) = (
-        &document["kind"],
-        &metadata["name"],
-        metadata["namespace"].as_str(),
-    );
-    let found = objects.iter().map(Object::key).find(|key| {
-        kind == key.kind.as_str()
-            && *name == key.name
-            && (namespace.is_none() || namespace == key.namespace.as_deref())
-    });
-    found.with_context(|| format!("{kind} {name} is of no kind that the lab knows"))
-}
-
-/// Fills in what an API server does: the namespace, a random uid that stays, the time of creation.
-fn complete(document: &mut Value, key: &ObjectKey, old: Option<&Value>) {
+/// Fills in what an API server does: a random uid that stays, the time of creation.
+fn complete(document: &mut Value, old: Option<&Value>) {
     let old = old.map_or(Value::Null, |old| old["metadata"].clone());
     let Some(Value::Object(metadata)) = document.get_mut("metadata") else {
         return;
     };
-    if let Some(namespace) = &key.namespace {
-        metadata.insert("namespace".into(), json!(namespace));
-    }
     keep_or(metadata, "uid", &old, || json!(random_uid()));
     keep_or(metadata, "creationTimestamp", &old, || json!(now()));
 }
@@ -392,37 +302,45 @@ pub fn now() -> String {
 }
 
 /// Where an object is stored.
-pub fn file_of(directory: &Path, key: &ObjectKey) -> PathBuf {
-    let namespace = key.namespace.as_deref().unwrap_or("_");
-    directory.join(format!(
-        "{}.{namespace}.{}.yaml",
-        key.kind.as_str().to_ascii_lowercase(),
-        key.name
-    ))
+pub fn file_of(directory: &Path, key: impl Into<Key>) -> PathBuf {
+    directory.join(key.into().file_name())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn apply(directory: &Path, name: &str, text: &str) -> Result<Vec<Applied>> {
+        apply_input(directory, &Input::parse(name, text)?)
+    }
+
     #[test]
-    fn kinds_are_understood_as_people_type_them() {
-        let policy = ObjectKey::namespaced(Kind::AuthorizationPolicy, "shop", "deny");
-        for kind in [
-            "AuthorizationPolicy",
-            "authorizationpolicy",
-            "authorizationpolicies",
-        ] {
-            assert_eq!(parse_key(kind, "shop/deny").unwrap(), policy, "{kind}");
-        }
-        assert_eq!(
-            parse_key("svc", "web").unwrap(),
-            ObjectKey::namespaced(Kind::Service, "default", "web")
-        );
-        assert_eq!(
-            parse_key("ns", "shop").unwrap(),
-            ObjectKey::cluster_wide(Kind::Namespace, "shop")
-        );
+    fn a_stored_object_is_private_and_reads_back_the_same() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let folder = tempfile::tempdir().unwrap();
+        let texts = [
+            "0644",
+            "-010",
+            "089",
+            "1e3",
+            "0x1F",
+            "0o7",
+            "1_0",
+            "no",
+            "~",
+            "",
+            " a\n---\nb \n",
+            "a\r\n",
+            "\x1b",
+            "\u{feff}a",
+            "a\n\u{feff}b",
+            "<<",
+        ];
+        let object = json!({"apiVersion": "v1", "kind": "Secret", "texts": texts, "<<": 1});
+        let path = folder.path().join("a.yaml");
+        store(&path, &object).unwrap();
+        assert_eq!(read_stored(&path), Some(object));
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
 
     #[test]
@@ -450,17 +368,17 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let text = "apiVersion: v1\nkind: ServiceAccount\nmetadata: {name: a, namespace: shop}\n";
         assert_eq!(
-            apply(folder.path(), "a.yaml", text).await.unwrap()[0].outcome,
+            apply(folder.path(), "a.yaml", text).unwrap()[0].outcome,
             Outcome::Created
         );
         assert_eq!(
-            apply(folder.path(), "a.yaml", text).await.unwrap()[0].outcome,
+            apply(folder.path(), "a.yaml", text).unwrap()[0].outcome,
             Outcome::Unchanged
         );
         let (objects, _) = read_all(folder.path()).await.unwrap();
         let labelled = "apiVersion: v1\nkind: ServiceAccount\nmetadata: {name: a, namespace: shop, labels: {x: y}}\n";
         assert_eq!(
-            apply(folder.path(), "a.yaml", labelled).await.unwrap()[0].outcome,
+            apply(folder.path(), "a.yaml", labelled).unwrap()[0].outcome,
             Outcome::Configured
         );
         let (again, _) = read_all(folder.path()).await.unwrap();
@@ -472,11 +390,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let text =
             "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop, labels: {a: one, b: two}}\n";
-        let key = apply(folder.path(), "a.yaml", text)
-            .await
-            .unwrap()
-            .remove(0)
-            .key;
+        let key = apply(folder.path(), "a.yaml", text).unwrap().remove(0).key;
         let words = ["a-", "c=", "istio.io/dataplane-mode=ambient"].map(str::to_owned);
         label(folder.path(), &key, &Labels::read(&words).unwrap()).unwrap();
         let (objects, _) = read_all(folder.path()).await.unwrap();
@@ -493,11 +407,14 @@ mod tests {
                 ("istio.io/dataplane-mode", "ambient")
             ]
         );
-        for wrong in ["a", "=b", "-"] {
-            let error = Labels::read(&[wrong.to_owned()]).unwrap_err().to_string();
-            assert!(error.contains(wrong), "{error}");
-        }
-        let none = ObjectKey::cluster_wide(Kind::Namespace, "none");
+        // The file's own labels come back, and those that it does not mention stay.
+        apply(folder.path(), "a.yaml", text).unwrap();
+        let labels = json!({"a": "one", "b": "two", "c": "", "istio.io/dataplane-mode": "ambient"});
+        assert_eq!(
+            stored(folder.path(), &key).unwrap()["metadata"]["labels"],
+            labels
+        );
+        let none = Key::new("ns", "", "none").unwrap();
         assert!(label(folder.path(), &none, &Labels::read(&words).unwrap()).is_err());
     }
 
@@ -505,11 +422,8 @@ mod tests {
     async fn a_deleted_pod_stays_until_its_kubelet_is_done_with_it() {
         let folder = tempfile::tempdir().unwrap();
         let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: p, namespace: shop}\nspec: {nodeName: node-a, containers: [{name: app, image: culvert/app}]}\n";
-        let key = apply(folder.path(), "p.yaml", text)
-            .await
-            .unwrap()
-            .remove(0)
-            .key;
+        apply(folder.path(), "p.yaml", text).unwrap();
+        let key = ObjectKey::namespaced(Kind::Pod, "shop", "p");
         let pods = async || read_all(folder.path()).await.unwrap().0;
         let uid = pods().await[0].uid().to_owned();
         delete(folder.path(), &key).unwrap();
@@ -521,7 +435,7 @@ mod tests {
         finalize(folder.path(), &key, "another").unwrap();
         assert_eq!(pods().await.len(), 1);
         // Applied anew meanwhile, it is another pod, which the end of the first one leaves alone.
-        apply(folder.path(), "p.yaml", text).await.unwrap();
+        apply(folder.path(), "p.yaml", text).unwrap();
         let again = pods().await[0].uid().to_owned();
         assert_ne!(again, uid);
         finalize(folder.path(), &key, &uid).unwrap();
@@ -530,18 +444,6 @@ mod tests {
         finalize(folder.path(), &key, &again).unwrap();
         assert!(pods().await.is_empty());
         assert!(delete(folder.path(), &key).is_err());
-    }
-
-    #[tokio::test]
-    async fn a_mistake_applies_nothing_and_says_where_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let text = "apiVersion: v1\nkind: ServiceAccount\nmetadata: {name: a, namespace: shop}\n---\napiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec: {containers: 7}\n";
-        let error = apply(folder.path(), "wrong.yaml", text)
-            .await
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("wrong.yaml"), "{error}");
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 
     #[test]
@@ -562,13 +464,12 @@ mod tests {
         assert_eq!(named, expected);
     }
 
-    #[tokio::test]
-    async fn every_built_in_manifest_is_valid() {
+    #[test]
+    fn every_built_in_manifest_is_valid() {
         let networks = [Cluster::First, Cluster::Second].map(of_network);
         for (name, text) in BUILT_IN.into_iter().chain(networks) {
             let folder = tempfile::tempdir().unwrap();
             let applied = apply(folder.path(), name, text)
-                .await
                 .unwrap_or_else(|error| panic!("{name}: {error:#}"));
             assert!(!applied.is_empty(), "{name}");
         }

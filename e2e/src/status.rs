@@ -1,33 +1,44 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What runs in a lab and how it is: read from the manifests with their status, the runtime's records and the daemons.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::net::SocketAddr;
+mod resources;
+mod view;
+pub mod workloads;
 
-use anyhow::Result;
+use std::collections::{BTreeMap, HashSet};
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
 use cluster::kinds::Pod;
-use cluster::object::Resource as _;
-use cluster::{Object, ObjectKey};
+use cluster::{Kind, Object, ObjectKey};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
+pub use self::resources::ResourceStatus;
+pub use self::view::tables;
+use self::workloads::WorkloadStatus;
 use crate::handle::Access;
 use crate::lab::{control_plane, in_force};
 use crate::manifests;
-use crate::sniff::Traffic;
-use crate::state::PodRecord;
+use crate::state::{PodRecord, read_json};
 use crate::topology::{Node, TRUST_DOMAIN};
 
+/// The `imageID` of a container in whose place the lab's stand-in server runs.
+const STAND_IN_IMAGE: &str = "culvert/stand-in";
+
 /// The whole picture.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Status {
     pub nodes: Vec<NodeStatus>,
     pub daemons: Vec<Daemon>,
+    pub workloads: Vec<WorkloadStatus>,
     pub pods: Vec<PodStatus>,
     pub services: Vec<ServiceStatus>,
-    pub policies: Vec<PolicyStatus>,
-    /// What is wrong with the manifests.
+    pub service_entries: Vec<ResourceStatus>,
+    pub gateways: Vec<ResourceStatus>,
+    pub routes: Vec<ResourceStatus>,
+    pub policies: Vec<ResourceStatus>,
+    /// What is wrong with the manifests, and all that the control plane lists on `/debug/problems`.
     pub problems: Vec<String>,
 }
 
@@ -59,6 +70,9 @@ pub struct PodStatus {
     pub phase: String,
     pub ready: bool,
     pub message: Option<String>,
+    /// Its containers that run the stand-in server instead of their image.
+    #[serde(default)]
+    pub stand_ins: Vec<String>,
     /// What is wrong with its manifest, of which the last good version is in force.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broken: Option<String>,
@@ -70,37 +84,26 @@ pub struct ServiceStatus {
     pub address: String,
     pub ports: String,
     pub selector: String,
-    /// As of a pod.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub broken: Option<String>,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct PolicyStatus {
-    pub kind: String,
-    pub name: String,
-    pub summary: String,
+    #[serde(default)]
     pub conditions: Vec<String>,
     /// As of a pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broken: Option<String>,
 }
 
+/// The folder with the cluster's objects. For an API server, which is out of reach from here, what it reported last.
+pub fn objects_folder(access: &Access) -> Result<PathBuf> {
+    Ok(match access.has_api_server()? {
+        true => access.state().in_force(),
+        false => access.state().manifests(),
+    })
+}
+
 /// Asks everybody.
 pub async fn gather(access: &Access) -> Result<Status> {
     let state = access.state();
-    let (mut objects, problems, kept) = match access.has_api_server()? {
-        // Who looks from outside does not reach the server; what it has said last lies here.
-        true => {
-            let (objects, problems) = manifests::read_all(&state.in_force()).await?;
-            (objects, problems, Vec::new())
-        }
-        false => {
-            let (objects, problems) = manifests::read_all(&state.manifests()).await?;
-            let kept = in_force::kept(&state.in_force(), &objects, &problems).await?;
-            (objects, problems, kept)
-        }
-    };
+    let (mut objects, problems) = manifests::read_all(&objects_folder(access)?).await?;
+    let kept = in_force::kept(&state.in_force(), &objects, &problems).await?;
     let broken: BTreeMap<ObjectKey, String> = kept
         .iter()
         .map(|(object, why)| (object.key(), why.clone()))
@@ -109,13 +112,38 @@ pub async fn gather(access: &Access) -> Result<Status> {
     objects.sort_by_key(Object::key);
     let records = state.pods()?;
     let mut status = Status {
-        nodes: Vec::new(),
         daemons: vec![ask_control_plane(access)],
-        pods: Vec::new(),
-        services: Vec::new(),
-        policies: Vec::new(),
         problems: problems.iter().map(ToString::to_string).collect(),
+        ..Status::default()
     };
+    status
+        .problems
+        .extend(control_plane_problems(access).unwrap_or_else(|error| {
+            vec![format!(
+                "the control plane cannot be asked for its problems: {error:#}"
+            )]
+        }));
+    let of_controllers = state.root().join(state.cluster().file("controllers.json"));
+    if of_controllers.exists() {
+        status
+            .problems
+            .extend(read_json::<Vec<String>>(&of_controllers)?);
+    }
+    let mut listed = HashSet::new();
+    status
+        .problems
+        .retain(|problem| listed.insert(problem.clone()));
+    match workloads::read(access) {
+        Ok(all) => status.workloads.extend(
+            all.iter()
+                .map(|workload| workloads::status(workload, &objects)),
+        ),
+        Err(error) => status.problems.push(
+            format!("workloads cannot be listed: {error:#}")
+                .trim_end()
+                .to_owned(),
+        ),
+    }
     for node in Node::ALL {
         let pods = records
             .iter()
@@ -141,28 +169,61 @@ pub async fn gather(access: &Access) -> Result<Status> {
                 broken,
                 ..service_status(service)
             }),
-            Object::AuthorizationPolicy(policy) => {
-                let action = serde_json::to_value(&policy.spec).unwrap_or_default();
-                let action = action["action"].as_str().unwrap_or("ALLOW").to_owned();
-                let said = policy.status_json().unwrap_or_default();
-                status.policies.push(PolicyStatus {
-                    broken,
-                    ..policy_status(object, action, said)
-                });
+            _ => {
+                if let Some(section) = status.section_of(object.kind()) {
+                    section.push(ResourceStatus::of(object, broken));
+                }
             }
-            Object::PeerAuthentication(policy) => {
-                let spec = serde_json::to_value(&policy.spec).unwrap_or_default();
-                let mode = spec["mtls"]["mode"].as_str().unwrap_or("UNSET").to_owned();
-                let said = policy.status_json().unwrap_or_default();
-                status.policies.push(PolicyStatus {
-                    broken,
-                    ..policy_status(object, mode, said)
-                });
-            }
-            _ => {}
         }
     }
     Ok(status)
+}
+
+impl Status {
+    fn section_of(&mut self, kind: Kind) -> Option<&mut Vec<ResourceStatus>> {
+        match kind {
+            Kind::ServiceEntry => Some(&mut self.service_entries),
+            Kind::Gateway => Some(&mut self.gateways),
+            Kind::HTTPRoute
+            | Kind::GRPCRoute
+            | Kind::TLSRoute
+            | Kind::TCPRoute
+            | Kind::VirtualService => Some(&mut self.routes),
+            Kind::AuthorizationPolicy
+            | Kind::PeerAuthentication
+            | Kind::RequestAuthentication
+            | Kind::DestinationRule
+            | Kind::BackendTLSPolicy
+            | Kind::Telemetry
+            | Kind::WasmPlugin => Some(&mut self.policies),
+            _ => None,
+        }
+    }
+}
+
+fn control_plane_problems(access: &Access) -> Result<Vec<String>> {
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct Page {
+        source: Vec<String>,
+        objects: BTreeMap<String, Vec<String>>,
+        clients: BTreeMap<String, String>,
+    }
+    let request = ["get", &control_plane::ADMIN.to_string(), "/debug/problems"];
+    let report = access.traffic(access.state().cluster().daemon(), &request)?;
+    ensure!(report.is_done(), "{}", report.outcome);
+    let page: Page =
+        serde_json::from_str(&report.answer.unwrap_or_default()).context("/debug/problems")?;
+    let mut problems = page.source;
+    for (object, list) in page.objects {
+        problems.extend(list.iter().map(|problem| format!("{object}: {problem}")));
+    }
+    problems.extend(
+        page.clients
+            .iter()
+            .map(|(client, reason)| format!("client {client}: {reason}")),
+    );
+    Ok(problems)
 }
 
 fn ask_control_plane(access: &Access) -> Daemon {
@@ -231,11 +292,9 @@ fn pod_status(pod: &Pod, records: &[PodRecord]) -> PodStatus {
     let spec = pod.spec.clone().unwrap_or_default();
     let status = pod.status.clone().unwrap_or_default();
     let account = spec.service_account_name.as_deref().unwrap_or("default");
-    let ready = status
-        .conditions
-        .iter()
-        .flatten()
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    let containers = status.container_statuses.iter().flatten();
+    let stand_ins = containers.filter(|container| container.image_id == STAND_IN_IMAGE);
+    let stand_ins = stand_ins.map(|container| container.name.clone()).collect();
     let record = records.iter().find(|record| record.pod.to_string() == name);
     PodStatus {
         node: spec
@@ -251,7 +310,8 @@ fn pod_status(pod: &Pod, records: &[PodRecord]) -> PodStatus {
             .cloned()
             .unwrap_or_default(),
         phase: status.phase.unwrap_or_else(|| "Pending".into()),
-        ready,
+        ready: workloads::is_ready(pod),
+        stand_ins,
         message: record.and_then(|record| record.message.clone()),
         broken: None,
         name,
@@ -286,204 +346,7 @@ fn service_status(service: &cluster::kinds::Service) -> ServiceStatus {
             .map_or_else(|| spec.cluster_ip.unwrap_or_default(), |ips| ips.join(",")),
         ports,
         selector,
+        conditions: resources::conditions(&serde_json::json!(service.status)),
         broken: None,
     }
-}
-
-fn policy_status(object: &Object, summary: String, status: Value) -> PolicyStatus {
-    let conditions = status["conditions"].as_array().into_iter().flatten();
-    let conditions = conditions.map(|condition| {
-        let word = |field: &str| condition[field].as_str().unwrap_or_default().to_owned();
-        format!(
-            "{}={} {} {}",
-            word("type"),
-            word("status"),
-            word("reason"),
-            word("message")
-        )
-        .trim_end()
-        .to_owned()
-    });
-    PolicyStatus {
-        kind: object.kind().to_string(),
-        name: format!("{}/{}", object.namespace(), object.name()),
-        summary,
-        conditions: conditions.collect(),
-        broken: None,
-    }
-}
-
-/// For the table: that what is shown is not what the manifest says now.
-fn outdated(broken: Option<&String>) -> String {
-    broken
-        .map(|why| format!("last good version, as its manifest is broken: {why}"))
-        .unwrap_or_default()
-}
-
-impl Status {
-    /// The picture for people.
-    pub fn table(&self) -> String {
-        let mut text = String::new();
-        let mut section = |title: &str, rows: Vec<Vec<String>>| {
-            // Writing to a string can't fail.
-            let _infallible = writeln!(text, "{title}\n{}", columns(&rows));
-        };
-        section(
-            "NODES",
-            self.nodes
-                .iter()
-                .map(|node| {
-                    vec![
-                        node.name.clone(),
-                        node.address.clone(),
-                        format!("{} pods", node.pods),
-                    ]
-                })
-                .collect(),
-        );
-        section("DAEMONS", self.daemons.iter().map(Daemon::row).collect());
-        section("PODS", self.pods.iter().map(PodStatus::row).collect());
-        section(
-            "SERVICES",
-            self.services
-                .iter()
-                .map(|service| {
-                    vec![
-                        service.name.clone(),
-                        service.address.clone(),
-                        service.ports.clone(),
-                        service.selector.clone(),
-                        outdated(service.broken.as_ref()),
-                    ]
-                })
-                .collect(),
-        );
-        section(
-            "POLICIES",
-            self.policies
-                .iter()
-                .map(|policy| {
-                    vec![
-                        policy.kind.clone(),
-                        policy.name.clone(),
-                        policy.summary.clone(),
-                        policy.conditions.join("; "),
-                        outdated(policy.broken.as_ref()),
-                    ]
-                })
-                .collect(),
-        );
-        if !self.problems.is_empty() {
-            section(
-                "PROBLEMS",
-                self.problems
-                    .iter()
-                    .map(|problem| vec![problem.clone()])
-                    .collect(),
-            );
-        }
-        text
-    }
-}
-
-impl Daemon {
-    fn row(&self) -> Vec<String> {
-        let pid = self.pid.map(|pid| format!("pid {pid}")).unwrap_or_default();
-        let restarts = if self.restarts > 0 {
-            format!("{} restarts", self.restarts)
-        } else {
-            String::new()
-        };
-        vec![
-            self.name.clone(),
-            self.place.clone(),
-            pid,
-            restarts,
-            self.health.clone(),
-        ]
-    }
-}
-
-impl PodStatus {
-    fn row(&self) -> Vec<String> {
-        let captured = if self.redirection.is_empty() {
-            "not captured".to_owned()
-        } else {
-            format!("redirection {}", self.redirection)
-        };
-        let ready = if self.ready {
-            "ready".to_owned()
-        } else {
-            format!(
-                "{} ({})",
-                self.phase,
-                self.message.as_deref().unwrap_or("not ready")
-            )
-        };
-        vec![
-            self.name.clone(),
-            self.node.clone(),
-            self.ip.clone(),
-            captured,
-            ready,
-            self.identity.clone(),
-            outdated(self.broken.as_ref()),
-        ]
-    }
-}
-
-/// Rows as aligned columns.
-pub fn columns(rows: &[Vec<String>]) -> String {
-    let count = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| {
-        rows.iter()
-            .filter_map(|row| row.get(column))
-            .map(|cell| cell.chars().count())
-            .max()
-            .unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..count).map(width).collect();
-    let mut text = String::new();
-    for row in rows {
-        let cells: Vec<String> = row
-            .iter()
-            .zip(&widths)
-            .map(|(cell, width)| format!("{cell:<width$}"))
-            .collect();
-        let _infallible = writeln!(text, "  {}", cells.join("  ").trim_end());
-    }
-    text
-}
-
-/// Conversations as a table.
-pub fn flows_table(traffic: &Traffic) -> String {
-    let row = |source: SocketAddr, destination: SocketAddr, rest: [String; 3]| {
-        [
-            vec![source.to_string(), "→".into(), destination.to_string()],
-            rest.to_vec(),
-        ]
-        .concat()
-    };
-    let rows: Vec<Vec<String>> = traffic
-        .flows
-        .iter()
-        .map(|flow| {
-            let kind = if flow.tls {
-                format!("TLS, {} records", flow.tls_records)
-            } else {
-                flow.first.clone()
-            };
-            let marker = if flow.marker {
-                "the text was seen".to_owned()
-            } else {
-                String::new()
-            };
-            row(
-                flow.source,
-                flow.destination,
-                [format!("{} bytes", flow.bytes), kind, marker],
-            )
-        })
-        .collect();
-    columns(&rows)
 }

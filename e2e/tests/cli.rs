@@ -116,7 +116,7 @@ fn status_shows_what_is_in_force_of_a_broken_manifest() {
         .manifests()
         .join("authorizationpolicy.outside.mangled.yaml");
     let good = std::fs::read_to_string(&file).unwrap();
-    let mangled = |what: &str, holds: &dyn Fn(Option<&e2e::status::PolicyStatus>) -> bool| {
+    let mangled = |what: &str, holds: &dyn Fn(Option<&e2e::status::ResourceStatus>) -> bool| {
         e2e::handle::eventually(what, std::time::Duration::from_secs(60), || {
             let (_, json, _) = here(&["status", "--output", "json"]);
             let status: Status = serde_json::from_str(&json)?;
@@ -199,8 +199,11 @@ fn status_shows_every_pod_with_identity_and_capture() {
     assert_eq!(status.problems, Vec::<String>::new());
     // The same for people.
     let (_, table, _) = here(&["status"]);
+    let row = table
+        .lines()
+        .find(|line| line.starts_with("  shop/client "));
     assert!(
-        table.contains("redirection enabled") && table.contains("PODS"),
+        table.contains("REDIRECTION") && row.unwrap().contains(" enabled "),
         "{table}"
     );
 }
@@ -221,6 +224,121 @@ fn apply_and_delete_change_the_cluster() {
         code == Some(1) && stderr.contains("there is no ConfigMap shop/note"),
         "{stderr}"
     );
+}
+
+const APPLICATION: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: cart}
+spec:
+  selector: {matchLabels: {app: cart}}
+  template:
+    metadata: {labels: {app: cart}}
+    spec: {containers: [{name: main, image: example.com/cart, ports: [{containerPort: 8080}]}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: cart}
+spec: {selector: {app: cart}, ports: [{name: http, port: 8080}]}
+---
+apiVersion: batch/v1
+kind: Job
+metadata: {name: migrate}
+";
+
+const ROUTE_TO_NOTHING: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: cart}
+spec:
+  parentRefs: [{group: '', kind: Service, name: cart}]
+  rules: [{backendRefs: [{name: carts, port: 8080}]}]
+";
+
+fn wait_for_status(what: &str, holds: impl Fn(&Status) -> bool) {
+    let waited = e2e::handle::eventually(what, e2e::handle::HANG_TIMEOUT, || {
+        let status = serde_json::from_str(&lab().must(&["status", "-o", "json"])?)?;
+        anyhow::ensure!(holds(&status), "{status:?}");
+        Ok(())
+    });
+    waited.unwrap();
+}
+
+#[test]
+fn an_application_is_applied_shown_entered_and_deleted_as_with_kubectl() {
+    let _manifests = MANIFESTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::create_dir(folder.path().join("routes")).unwrap();
+    std::fs::write(folder.path().join("app.yaml"), APPLICATION).unwrap();
+    std::fs::write(folder.path().join("routes/cart.YML"), ROUTE_TO_NOTHING).unwrap();
+    let path = folder.path().to_str().unwrap();
+    let (code, stdout, stderr) = here(&["apply", "-n", "shop", "-f", path]);
+    assert_eq!(
+        (code, stdout.lines().count()),
+        (Some(0), 3),
+        "{stdout}{stderr}"
+    );
+    assert!(stderr.contains("Job migrate skipped"), "{stderr}");
+    let labelled = here(&["label", "-n", "shop", "svc/cart", "a=b", "--overwrite"]);
+    assert_eq!(labelled.1, "Service shop/cart labelled\n", "{labelled:?}");
+
+    wait_for_status("the workload runs and the mistake is listed", |status| {
+        let mut workloads = status.workloads.iter();
+        workloads.any(|workload| {
+            workload.name == "shop/cart" && (workload.ready, workload.wanted) == (1, 1)
+        }) && status.pods.iter().any(|pod| pod.stand_ins == ["main"])
+            && status
+                .routes
+                .iter()
+                .any(|route| !route.conditions.is_empty())
+            && status
+                .problems
+                .iter()
+                .any(|problem| problem.starts_with("HTTPRoute shop/cart: "))
+    });
+    let (_, table, _) = here(&["status"]);
+    assert!(table.contains("stand-in: main"), "{table}");
+    assert!(
+        table.lines().all(|line| line.chars().count() <= 120),
+        "{table}"
+    );
+    let (_, host, stderr) = here(&[
+        "exec",
+        "shop/deploy/cart",
+        "--",
+        "cat",
+        "/proc/sys/kernel/hostname",
+    ]);
+    assert!(host.starts_with("cart-"), "{host}{stderr}");
+    assert_eq!(here(&["logs", "-n", "shop", "deployment/cart"]).0, Some(0));
+
+    let (code, stdout, stderr) = here(&["delete", "-n", "shop", "-f", path]);
+    assert_eq!(
+        (code, stdout.lines().count()),
+        (Some(0), 3),
+        "{stdout}{stderr}"
+    );
+    wait_for_status("nothing is left of it", |status| {
+        status.problems.is_empty()
+            && status
+                .pods
+                .iter()
+                .all(|pod| !pod.name.starts_with("shop/cart"))
+    });
+}
+
+#[test]
+fn logs_follow_prints_what_is_logged_later() {
+    let mut command = lab().command(&["logs", "-f", "ztunnel-b"]);
+    let mut logs = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(logs.stdout.take().unwrap()).lines();
+    lines.next().unwrap().unwrap();
+    // No other test connects to this pod.
+    let target = lab().v4("shop/vault", 9000).unwrap().to_string();
+    lab().traffic("shop/client", &["echo", &target]).unwrap();
+    assert!(lines.any(|line| line.unwrap().contains(&target)));
+    logs.kill().unwrap();
+    logs.wait().unwrap();
 }
 
 #[test]
@@ -362,7 +480,8 @@ fn an_ordinary_user_runs_the_tour_from_installed_programs() {
     }
     let output = Command::new(folder.path().join("e2e"))
         .args(["--lab", &format!("user-{}", std::process::id())])
-        .args(["up", "--once", "--output", "json"])
+        // The link needs no TUN device, which may be root's alone.
+        .args(["up", "--once", "--output", "json", "--link", "delay=1ms"])
         // It must find the programs beside it, and build nothing.
         .env_remove("E2E_BIN_DIR")
         .env("CARGO", "/nonexistent")

@@ -1,18 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What a person may type, and the help on it.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+use super::objects::{Apply, Delete, Label};
+use super::pods::{Exec, Logs};
 use crate::bench::Bench;
 use crate::bench::data_path::load::Load;
 use crate::dns::client::Resolve;
 use crate::lab::LabOptions;
 use crate::launch::Launch;
 use crate::link::Terms;
-use crate::topology::{Cluster, Layout, Node, Place};
+use crate::topology::{Layout, Node};
 use crate::traffic::client::Conversation;
 use crate::traffic::server::Service;
 use crate::{conformance, gateway, hostile, native, peers};
@@ -35,7 +36,7 @@ A first walk:
   e2e status                                           (in another terminal) nodes, pods, policies, daemons
   e2e exec shop/client -- e2e traffic get web.shop:80      a request through a Service
   e2e capture node-b                                   what the wire carries meanwhile
-  e2e apply policy.yaml                                change the cluster
+  e2e apply -f policy.yaml                             change the cluster
   e2e logs ztunnel-b                                   what the proxy says about it
   e2e down
 
@@ -53,44 +54,24 @@ pub(super) enum Verb {
         after_help = "Examples:\n  e2e exec shop/client -- e2e traffic get 10.96.0.10:80\n  e2e exec shop/client -- curl -s http://10.96.0.10/\n  e2e exec node-a -- e2e traffic get 127.0.0.1:15020 /metrics\n  e2e exec node-a -- e2e traffic get 127.0.0.1:15000 /config_dump\n\n`e2e` inside the lab is this very program."
     )]
     Exec(Exec),
-    /// Check objects and store them in the lab's cluster; `-` reads standard input
+    /// Check objects and store them in the lab's cluster; kinds that the lab does not use are skipped with a note
     #[command(
-        after_help = "Example:\n  e2e apply - <<'END'\n  apiVersion: security.istio.io/v1\n  kind: AuthorizationPolicy\n  metadata: {name: nobody, namespace: shop}\n  spec: {}\n  END"
+        after_help = "Examples:\n  e2e apply -n shop -f app.yaml -f policies/\n  e2e apply - <<'END'\n  apiVersion: security.istio.io/v1\n  kind: AuthorizationPolicy\n  metadata: {name: nobody, namespace: shop}\n  spec: {}\n  END"
     )]
-    Apply {
-        file: PathBuf,
-        /// Which cluster's, where there are two
-        #[arg(long, default_value = "1", value_name = "N")]
-        cluster: Cluster,
-    },
-    /// Give an object of the lab's cluster labels, and take others away
+    Apply(Apply),
+    /// Set and remove labels of objects of the lab's cluster
     #[command(
-        after_help = "Examples:\n  e2e label namespace outside istio.io/dataplane-mode=ambient\n  e2e label ns outside istio.io/dataplane-mode-"
+        after_help = "Examples:\n  e2e label namespace outside istio.io/dataplane-mode=ambient\n  e2e label -n shop svc/web istio.io/use-waypoint-"
     )]
-    Label {
-        kind: String,
-        name: String,
-        /// NAME=VALUE to give one, NAME- to take it away
-        #[arg(required = true)]
-        labels: Vec<String>,
-        /// Which cluster's, where there are two
-        #[arg(long, default_value = "1", value_name = "N")]
-        cluster: Cluster,
-    },
-    /// Remove an object from the lab's cluster
+    Label(Label),
+    /// Remove objects from the lab's cluster
     #[command(
-        after_help = "Examples:\n  e2e delete authorizationpolicy shop/nobody\n  e2e delete pod shop/client"
+        after_help = "Examples:\n  e2e delete authorizationpolicy shop/nobody\n  e2e delete -n shop pod client\n  e2e delete -f app.yaml"
     )]
-    Delete {
-        kind: String,
-        name: String,
-        /// Which cluster's, where there are two
-        #[arg(long, default_value = "1", value_name = "N")]
-        cluster: Cluster,
-    },
-    /// Show nodes, pods, services, policies and daemons
+    Delete(Delete),
+    /// Show nodes, daemons, workloads, pods, services, gateways, routes, policies and configuration problems
     Status {
-        #[arg(long, value_enum, default_value = "table")]
+        #[arg(short, long, value_enum, default_value = "table")]
         output: Output,
     },
     /// Show what the wire of a node carries: TLS records on 15008 for captured pods, plain text for others
@@ -98,8 +79,8 @@ pub(super) enum Verb {
         after_help = "Examples:\n  e2e capture node-b\n  e2e capture node-a --seconds 5 --flows\n\nPeer certificates are encrypted in TLS 1.3 and stand on no wire; see them by dialling:\n  e2e exec node-a -- e2e peer 10.77.2.10:15008 --help"
     )]
     Capture(CaptureArguments),
-    /// Print the log of a daemon or pod: istiod-lite, ztunnel-a, istio-cni-node-a, shop/client
-    Logs { name: String },
+    /// Print the log of a daemon or pod: istiod-lite, ztunnel-a, istio-cni-node-a, shop/client, shop/deploy/NAME
+    Logs(Logs),
     /// End a daemon or pod at once, as a crash would; it is started again
     #[command(
         after_help = "Examples:\n  e2e kill ztunnel-b\n  e2e kill istiod-lite --stay-down; e2e start istiod-lite\n  e2e kill shop/web-b"
@@ -129,6 +110,14 @@ pub(super) enum Verb {
     Link { terms: Terms },
     /// Take a node's power away and give it back: all its pods and daemons start anew
     Reboot { node: Node },
+    /// Run kubectl against the lab; without an API server, only port-forward
+    #[command(
+        after_help = "Examples:\n  e2e kubectl port-forward -n shop web-a 8080\n  e2e kubectl get pods -A\n  e2e kubectl exec -it -n shop client -- sh"
+    )]
+    Kubectl {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
+        arguments: Vec<String>,
+    },
     /// End the lab
     Down,
     /// Hold a conversation with one of the lab's servers and report on it as JSON; to be run in a pod
@@ -157,13 +146,18 @@ pub(super) enum Verb {
     #[command(hide = true)]
     RunLab(LabOptions),
     #[command(hide = true)]
+    ListWorkloads,
+    #[command(hide = true)]
     RunLink { state: PathBuf, terms: Terms },
     #[command(hide = true)]
     Launch(Launch),
     #[command(hide = true)]
     Serve { services: Vec<Service> },
     #[command(hide = true)]
-    ServeDns,
+    ServeDns {
+        /// The lab's state directory
+        state: PathBuf,
+    },
     /// Serve what `bench-load` asks for, until the input ends; to be run in a pod
     #[command(hide = true)]
     BenchServe,
@@ -187,9 +181,9 @@ pub(super) struct Up {
     #[arg(long)]
     pub(super) once: bool,
     /// How to print what was proved
-    #[arg(long, value_enum, default_value = "table")]
+    #[arg(short, long, value_enum, default_value = "table")]
     pub(super) output: Output,
-    /// Apply these manifests too
+    /// Apply this file, or the manifests in this folder and its subfolders, too
     #[arg(long, value_name = "DIR")]
     pub(super) manifests: Option<PathBuf>,
     /// Leave logs and manifests behind when the lab ends
@@ -224,14 +218,6 @@ pub enum Output {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Exec {
-    /// NAMESPACE/POD, node-a, node-b or istiod-lite
-    pub(super) place: Place,
-    #[arg(last = true, required = true)]
-    pub(super) command: Vec<OsString>,
-}
-
-#[derive(Debug, Args)]
 pub(super) struct CaptureArguments {
     pub(super) node: Node,
     /// End after so many packets
@@ -246,6 +232,6 @@ pub(super) struct CaptureArguments {
     /// Look for this text in the clear
     #[arg(long)]
     pub(super) marker: Option<String>,
-    #[arg(long, value_enum, default_value = "table")]
+    #[arg(short, long, value_enum, default_value = "table")]
     pub(super) output: Output,
 }

@@ -110,7 +110,7 @@ fn is_broken(problem: &cluster::Problem) -> bool {
 }
 
 /// The object as a manifest would hold it.
-fn document(object: &Object) -> Value {
+pub fn document(object: &Object) -> Value {
     let kind = object.kind();
     let version = kind.versions().first().copied().unwrap_or("v1");
     let version = match kind.group() {
@@ -136,7 +136,7 @@ mod tests {
     async fn what_a_broken_file_said_last_is_kept_until_it_is_mended_or_gone() {
         let (manifests_folder, folder) =
             (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let key = manifests::parse_key("authorizationpolicy", "shop/nobody").unwrap();
+        let key = ObjectKey::namespaced(cluster::Kind::AuthorizationPolicy, "shop", "nobody");
         let file = manifests::file_of(manifests_folder.path(), &key);
         std::fs::write(&file, POLICY).unwrap();
         let mut source = Directory::open(manifests_folder.path()).unwrap();

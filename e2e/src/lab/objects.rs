@@ -10,7 +10,7 @@
 //! ```
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -136,9 +136,14 @@ impl Objects {
     }
 
     pub async fn apply(&self, name: &str, text: &str) -> Result<Vec<Applied>> {
+        self.apply_input(&manifests::Input::parse(name, text)?)
+            .await
+    }
+
+    pub async fn apply_input(&self, input: &manifests::Input) -> Result<Vec<Applied>> {
         match &self.place {
-            Place::Folder { manifests, .. } => manifests::apply(manifests, name, text).await,
-            Place::Server { admin, .. } => served::apply(admin, name, text).await,
+            Place::Folder { manifests, .. } => manifests::apply_input(manifests, input),
+            Place::Server { admin, .. } => served::apply(admin, input).await,
         }
     }
 
@@ -257,20 +262,18 @@ impl Objects {
         }
     }
 
-    /// The data of a ConfigMap.
-    pub async fn config_map(
+    /// A ConfigMap or Secret, if it exists.
+    pub async fn find_core(
         &self,
+        kind: &str,
         namespace: &str,
         name: &str,
-    ) -> Result<BTreeMap<String, String>> {
-        let key = ObjectKey::namespaced(Kind::ConfigMap, namespace, name);
-        let found = match &self.place {
-            Place::Folder { manifests, .. } => manifests::stored(manifests, &key),
-            Place::Server { admin, .. } => admin.find(&served::named(&key)).await?,
-        };
-        let mut found = found.with_context(|| format!("there is no {key}"))?;
-        serde_json::from_value(found["data"].take())
-            .with_context(|| format!("{key}: data: is no map of texts"))
+    ) -> Result<Option<Value>> {
+        let key = manifests::Key::new(kind, namespace, name)?;
+        match &self.place {
+            Place::Folder { manifests, .. } => Ok(manifests::stored(manifests, key)),
+            Place::Server { admin, .. } => admin.find(&served::named(key)).await,
+        }
     }
 
     /// Puts a pod that nobody has put anywhere on a node, as a scheduler does; a folder's pods say where they are.

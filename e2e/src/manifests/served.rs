@@ -1,36 +1,34 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The same of a lab with an API server: `apply`, `delete` and `label` as `kubectl` does them, after the same check.
 
-use anyhow::{Context as _, Result, bail};
-use cluster::{Kind, ObjectKey};
+use anyhow::{Context as _, Result};
+use cluster::Kind;
 use serde_json::{Value, json};
 
-use super::{Applied, Labels, Outcome, documents, key_of, validate};
+use super::{Applied, Input, Key, Labels, Outcome};
 use crate::kubernetes::{Admin, End};
 
-/// Checks the text of a manifest file and applies its objects, those that others need first.
+/// Applies checked objects, those that others need first.
 ///
 /// # Errors
-/// Mistakes that the check finds, before anything is applied; then what the server has against an object.
-pub async fn apply(admin: &Admin, name: &str, text: &str) -> Result<Vec<Applied>> {
-    let objects = validate(name, text).await?;
-    let mut keyed = Vec::new();
-    for mut document in
-        documents(text).with_context(|| format!("{name} is neither YAML nor JSON"))?
-    {
-        let key = key_of(&document, &objects)?;
-        if let Some(namespace) = &key.namespace {
-            document["metadata"]["namespace"] = json!(namespace);
+/// What the server has against an object. The objects before it stay applied.
+pub async fn apply(admin: &Admin, input: &Input) -> Result<Vec<Applied>> {
+    let mut objects = input.objects.clone();
+    objects.sort_by_key(|(key, _)| match key.kind.name {
+        "Secret" => Kind::ConfigMap,
+        _ => key.kind.read_by_mesh().unwrap_or(Kind::Deployment),
+    });
+    let mut applied = Vec::new();
+    for (key, mut document) in objects {
+        if key.kind.is_unsupported() {
+            let outcome = Outcome::Skipped;
+            applied.push(Applied { key, outcome });
+            continue;
         }
         // A status is for its controllers to say.
         if let Some(object) = document.as_object_mut() {
             object.remove("status");
         }
-        keyed.push((key, document));
-    }
-    keyed.sort_by_key(|(key, _)| key.kind);
-    let mut applied = Vec::new();
-    for (key, document) in keyed {
         let before = version(admin.find(&document).await?);
         let after = version(Some(admin.apply(&document).await?));
         let outcome = match before {
@@ -43,38 +41,28 @@ pub async fn apply(admin: &Admin, name: &str, text: &str) -> Result<Vec<Applied>
     Ok(applied)
 }
 
-/// Asks for an object's end. Says so if there is none.
-pub async fn delete(admin: &Admin, key: &ObjectKey) -> Result<()> {
-    match admin.ask_to_end(&named(key), End::InItsTime).await {
-        Ok(true) => Ok(()),
-        Ok(false) => bail!("there is no {key} in this lab"),
-        Err(error) => Err(error).with_context(|| key.to_string()),
+/// Deletes an object. False if there is none.
+pub async fn delete(admin: &Admin, key: &Key) -> Result<bool> {
+    if key.kind.is_unsupported() {
+        return Ok(false);
     }
+    let deleted = admin.ask_to_end(&named(key), End::InItsTime).await;
+    deleted.with_context(|| key.to_string())
 }
 
-/// Gives an object labels and takes others away.
-pub async fn label(admin: &Admin, key: &ObjectKey, labels: &Labels) -> Result<()> {
-    let said: serde_json::Map<String, Value> = labels
-        .0
-        .iter()
-        .map(|(name, value)| (name.clone(), json!(value)))
-        .collect();
-    let patch = json!({"metadata": {"labels": said}});
-    admin.merge(&named(key), &patch).await
+/// Changes the labels of an object.
+pub async fn label(admin: &Admin, key: &Key, labels: &Labels) -> Result<()> {
+    admin.merge(&named(key), &labels.patch()).await
 }
 
 /// No more of an object than who it is.
-pub(crate) fn named(key: &ObjectKey) -> Value {
-    let (kind, version) = (key.kind, key.kind.versions()[0]);
-    let version = match kind.group() {
-        "" => version.to_owned(),
-        group => format!("{group}/{version}"),
-    };
+pub(crate) fn named(key: impl Into<Key>) -> Value {
+    let key = key.into();
     let mut metadata = json!({ "name": key.name });
     if let Some(namespace) = &key.namespace {
         metadata["namespace"] = json!(namespace);
     }
-    json!({"apiVersion": version, "kind": kind.as_str(), "metadata": metadata})
+    json!({"apiVersion": key.kind.api_version(), "kind": key.kind.name, "metadata": metadata})
 }
 
 /// Of the Gateway API, which others define.
@@ -89,6 +77,8 @@ fn version(object: Option<Value>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use cluster::ObjectKey;
+
     use super::*;
 
     #[test]

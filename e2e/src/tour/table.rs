@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use crate::status::columns;
+use crate::table::columns;
 use crate::topology::TRUST_DOMAIN;
 use crate::tour::{Fact, Proved, Transport, Verdict};
 

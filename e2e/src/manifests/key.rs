@@ -1,0 +1,261 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The kinds that the lab stores, and the keys of their objects as manifests and command lines give them.
+
+use std::fmt;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use cluster::object::Scope;
+use cluster::{Document, Kind, ObjectKey};
+
+/// A kind that the lab stores: one that the mesh reads, or one of [`OTHERS`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoredKind {
+    pub name: &'static str,
+    pub group: &'static str,
+    pub version: &'static str,
+    plural: &'static str,
+    namespaced: bool,
+}
+
+/// Namespaced kinds that only the lab itself uses: name, group, version, plural.
+const OTHERS: [[&str; 4]; 3] = [
+    ["Secret", "", "v1", "secrets"],
+    ["StatefulSet", "apps", "v1", "statefulsets"],
+    ["DaemonSet", "apps", "v1", "daemonsets"],
+];
+
+/// kubectl's short names.
+const SHORT_NAMES: [(&str, &str); 20] = [
+    ("ap", "AuthorizationPolicy"),
+    ("cm", "ConfigMap"),
+    ("deploy", "Deployment"),
+    ("dr", "DestinationRule"),
+    ("ds", "DaemonSet"),
+    ("gtw", "Gateway"),
+    ("hpa", "HorizontalPodAutoscaler"),
+    ("netpol", "NetworkPolicy"),
+    ("no", "Node"),
+    ("ns", "Namespace"),
+    ("pa", "PeerAuthentication"),
+    ("pdb", "PodDisruptionBudget"),
+    ("po", "Pod"),
+    ("ra", "RequestAuthentication"),
+    ("sa", "ServiceAccount"),
+    ("se", "ServiceEntry"),
+    ("sts", "StatefulSet"),
+    ("svc", "Service"),
+    ("vs", "VirtualService"),
+    ("we", "WorkloadEntry"),
+];
+
+impl From<Kind> for StoredKind {
+    fn from(kind: Kind) -> Self {
+        Self {
+            name: kind.as_str().split('.').next().unwrap_or_default(),
+            group: kind.group(),
+            version: kind.versions()[0],
+            plural: kind.plural(),
+            namespaced: kind.scope() == Scope::Namespace,
+        }
+    }
+}
+
+impl StoredKind {
+    fn all() -> impl Iterator<Item = Self> {
+        let others = OTHERS.map(|[name, group, version, plural]| Self {
+            name,
+            group,
+            version,
+            plural,
+            namespaced: true,
+        });
+        let read = Kind::ALL.iter().chain(Kind::ADVISORY);
+        read.copied().map(Self::from).chain(others)
+    }
+
+    pub fn of(document: &Document) -> Option<Self> {
+        Self::all().find(|kind| kind.name == document.kind() && kind.group == document.group())
+    }
+
+    /// The kind that a document of no stored kind probably means: in another letter case, or without its API group.
+    pub(super) fn meant_by(document: &Document) -> Option<Self> {
+        Self::all().find(|kind| {
+            kind.name.eq_ignore_ascii_case(document.kind())
+                && [kind.group, "", "extensions"].contains(&document.group())
+        })
+    }
+
+    /// As kubectl takes it: in any letter case, singular, plural or short, optionally followed by `.GROUP`.
+    pub fn parse(word: &str) -> Result<Self> {
+        let lower = word.to_ascii_lowercase();
+        let (name, group) = lower.split_once('.').unwrap_or((&lower, ""));
+        let found = Self::all().find(|kind| {
+            let singular = kind.name.to_ascii_lowercase();
+            let ending = name.strip_prefix(&singular);
+            let named = matches!(ending, Some("" | "s" | "es"))
+                || name == kind.plural
+                || SHORT_NAMES.contains(&(name, kind.name));
+            named && kind.group.starts_with(group)
+        });
+        found.with_context(|| {
+            let kinds: Vec<String> = Self::all().map(|kind| kind.to_string()).collect();
+            format!(
+                "`{word}` is no kind that the lab knows; there are: {}",
+                kinds.join(", ")
+            )
+        })
+    }
+
+    /// The same kind among those that the mesh reads.
+    pub fn read_by_mesh(self) -> Option<Kind> {
+        Kind::find(self.group, self.name)
+    }
+
+    /// Whether the mesh only reports that objects of this kind have no effect.
+    pub fn is_unsupported(self) -> bool {
+        self.read_by_mesh()
+            .is_some_and(|kind| kind.is_advisory() && kind != Kind::NetworkPolicy)
+    }
+
+    pub fn api_version(self) -> String {
+        match self.group {
+            "" => self.version.to_owned(),
+            group => format!("{group}/{}", self.version),
+        }
+    }
+}
+
+/// The name, with the group where an earlier kind has the same name: `Gateway.networking.istio.io`.
+impl fmt::Display for StoredKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.read_by_mesh().map_or(self.name, Kind::as_str))
+    }
+}
+
+/// Names one stored object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key {
+    pub kind: StoredKind,
+    /// None for kinds that are not namespaced.
+    pub namespace: Option<String>,
+    pub name: String,
+}
+
+impl Key {
+    /// The namespace is ignored for kinds that have none.
+    pub fn new(kind: &str, namespace: &str, name: &str) -> Result<Self> {
+        Self::checked(StoredKind::parse(kind)?, namespace, name, None)
+    }
+
+    /// From a command line: `name` is `NAME` or `NAMESPACE/NAME`, and `flag` the value of `--namespace`.
+    pub fn parse(kind: &str, name: &str, flag: Option<&str>) -> Result<Self> {
+        let kind = StoredKind::parse(kind)?;
+        let qualified = name.split_once('/').filter(|_| kind.namespaced);
+        let (namespace, name) = qualified.unwrap_or(("", name));
+        Self::checked(kind, namespace, name, flag)
+    }
+
+    /// An empty `namespace` is that of `flag`, or else `default`. Checks the names, which become part of paths.
+    pub(super) fn checked(
+        kind: StoredKind,
+        namespace: &str,
+        name: &str,
+        flag: Option<&str>,
+    ) -> Result<Self> {
+        cluster::check_subdomain(name)
+            .map_err(|reason| anyhow!("{kind}: metadata.name: {name:?} {reason}"))?;
+        let namespace = match namespace {
+            "" => flag.unwrap_or("default"),
+            given => given,
+        };
+        if kind.namespaced {
+            cluster::check_subdomain(namespace).map_err(|reason| {
+                anyhow!("{kind} {name}: metadata.namespace: {namespace:?} {reason}")
+            })?;
+            ensure!(
+                flag.is_none_or(|flag| flag == namespace),
+                "{kind} {namespace}/{name} is not in the namespace that --namespace names"
+            );
+        }
+        Ok(Self {
+            kind,
+            namespace: kind.namespaced.then(|| namespace.to_owned()),
+            name: name.to_owned(),
+        })
+    }
+
+    pub(super) fn file_name(&self) -> String {
+        let kind = self.kind.to_string().to_ascii_lowercase().replace('.', "-");
+        let namespace = self.namespace.as_deref().unwrap_or("_");
+        format!("{kind}.{namespace}.{}.yaml", self.name)
+    }
+}
+
+impl From<&ObjectKey> for Key {
+    fn from(key: &ObjectKey) -> Self {
+        Self {
+            kind: key.kind.into(),
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
+        }
+    }
+}
+
+impl From<&Key> for Key {
+    fn from(key: &Self) -> Self {
+        key.clone()
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.namespace {
+            Some(namespace) => write!(f, "{} {namespace}/{}", self.kind, self.name),
+            None => write!(f, "{} {}", self.kind, self.name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_read_as_people_type_them() {
+        for (kind, name, flag, expected) in [
+            (
+                "AuthorizationPolicy",
+                "shop/a",
+                None,
+                "AuthorizationPolicy shop/a",
+            ),
+            (
+                "authorizationpolicies",
+                "a",
+                Some("shop"),
+                "AuthorizationPolicy shop/a",
+            ),
+            ("svc", "web", None, "Service default/web"),
+            ("ns", "shop", Some("other"), "Namespace shop"),
+            ("sts.apps", "shop/db", Some("shop"), "StatefulSet shop/db"),
+            ("gateway", "a", None, "Gateway default/a"),
+            (
+                "gateways.networking.istio.io",
+                "a",
+                None,
+                "Gateway.networking.istio.io default/a",
+            ),
+        ] {
+            assert_eq!(Key::parse(kind, name, flag).unwrap().to_string(), expected);
+        }
+        for (kind, name, flag) in [
+            ("job", "a", None),
+            ("ns", "a/b", None),
+            ("secret", "a/../b", None),
+            ("secret", "b", Some("../a")),
+            ("svc", "shop/web", Some("other")),
+        ] {
+            assert!(Key::parse(kind, name, flag).is_err(), "{kind} {name}");
+        }
+    }
+}
