@@ -10,6 +10,7 @@
 //! the traffic between the nodes through its devices; when it ends, the devices and their routes are gone and the lab's
 //! own link carries everything as before. What it does to packets depends on the terms and their seed alone.
 
+mod device;
 pub mod shaper;
 mod switch;
 mod terms;
@@ -21,12 +22,15 @@ use anyhow::{Context as _, Result};
 
 pub use self::terms::Terms;
 use crate::state::StateDir;
+use crate::topology::{Node, Place};
 
 /// The devices' name, in both nodes and the control plane's place.
 pub const DEVICE: &str = "link-tun";
 
 /// Carries the traffic of a lab until standard input ends. Says `linked` once it does, and `changed` for each change.
 pub fn run(state: &StateDir, terms: &Terms) -> Result<()> {
+    // Work in other namespaces returns to this one, and an ordinary user may not return to the machine's.
+    crate::namespaces::join_network(&state.netns(&Place::Node(Node::A)))?;
     let mut switch = switch::Switch::open(state, terms)?;
     say("linked");
     let (sender, lines) = mpsc::channel();

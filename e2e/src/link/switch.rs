@@ -2,17 +2,17 @@
 //! The devices of a link, the routes that lead to them, and the loop that carries packets from one to the other.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use capture::Netns;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::unistd::{read, write};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
 use super::DEVICE;
+use super::device::Device;
 use super::shaper::Shaper;
 use super::terms::Terms;
 use crate::network::{conversation, index, set};
@@ -30,7 +30,7 @@ const LOOK: Duration = Duration::from_millis(50);
 struct End {
     place: Place,
     netns: Netns,
-    device: OwnedFd,
+    device: Device,
 }
 
 /// A star of three ends, each direction between two of them shaped by itself.
@@ -57,8 +57,8 @@ impl Switch {
             let path = state.netns(&place);
             let netns = Netns::open(&path)
                 .with_context(|| format!("no network namespace at {}", path.display()))?;
-            let device = capture::tun::create(&netns, DEVICE).with_context(|| {
-                format!("cannot make a TUN device in {place:?} (/dev/net/tun must be usable, and no other link at work)")
+            let device = Device::create(&netns).with_context(|| {
+                format!("cannot make a device in {place:?}; is another link at work?")
             })?;
             ends.push(End {
                 place,
@@ -73,7 +73,7 @@ impl Switch {
                 .map(|direction| Shaper::new(terms, direction))
                 .collect(),
             started: Instant::now(),
-            frame: vec![0; 64 << 10],
+            frame: vec![0; 65 << 10],
         };
         for end in &switch.ends {
             end.configure(terms.mtu)?;
@@ -120,12 +120,11 @@ impl Switch {
 
     fn take_in(&mut self, from: usize) -> Result<()> {
         for _ in 0..BATCH {
-            let length = match read(self.ends[from].device.as_fd(), &mut self.frame) {
-                Ok(length) => length,
+            let packet = match self.ends[from].device.receive(&mut self.frame) {
+                Ok(packet) => packet,
                 Err(Errno::EAGAIN | Errno::EINTR) => return Ok(()),
                 Err(error) => return Err(error).context("cannot read from a device"),
             };
-            let packet = &self.frame[..length];
             let Some(to) = destination(packet).and_then(behind) else {
                 continue;
             };
@@ -144,7 +143,7 @@ impl Switch {
         for (direction, shaper) in self.shapers.iter_mut().enumerate() {
             let end = &self.ends[direction % count];
             while let Some(packet) = shaper.take(now) {
-                match write(&end.device, &packet) {
+                match end.device.send(&packet) {
                     // Longer than the device allows since its terms have changed, or no room: lost.
                     Ok(_)
                     | Err(Errno::EAGAIN | Errno::ENOBUFS | Errno::EINVAL | Errno::EMSGSIZE) => {}
