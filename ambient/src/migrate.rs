@@ -6,6 +6,7 @@
 mod findings;
 mod inventory;
 mod policies;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -75,12 +76,7 @@ pub(crate) fn run(Source::Istio(arguments): &Source) -> Result<(String, ExitCode
         Output::Table => report(documents.objects.len(), &findings),
         Output::Json => crate::json(&report_json(documents.objects.len(), &findings)),
     };
-    let code = match (documents.problems.len(), findings.len()) {
-        (0, 0) => 0,
-        (0, _) => 1,
-        _ => 2,
-    };
-    Ok((text, ExitCode::from(code)))
+    Ok((text, crate::finding::exit_code(&documents, &findings)))
 }
 
 fn report(objects: usize, findings: &[Finding]) -> String {
@@ -105,14 +101,9 @@ fn report(objects: usize, findings: &[Finding]) -> String {
 
 fn report_json(objects: usize, findings: &[Finding]) -> Value {
     let findings = findings.iter().map(|finding| {
-        json!({
-            "effect": format!("{:?}", finding.effect),
-            "object": finding.object,
-            "field": finding.field,
-            "file": finding.file,
-            "line": finding.line,
-            "message": finding.message,
-        })
+        let mut fields = finding.json();
+        fields["effect"] = format!("{:?}", finding.effect).into();
+        fields
     });
     json!({ "objects": objects, "findings": findings.collect::<Vec<_>>(), "steps": STEPS })
 }

@@ -43,7 +43,8 @@ seLinuxOptions: {}
 # Istio's `global.*` values: deploy/README.md lists those that are honoured. Helm prints a warning for every other one.
 
 # A `nodeSelector` adds to kubernetes.io/os=linux. The `tolerations` of a DaemonSet replace its default, which tolerates all
-# taints. A pod of the mesh must not run on a node that lacks the node agent or ztunnel.
+# taints. A pod of the mesh must not run on a node that lacks the node agent or ztunnel. `env` adds environment variables
+# that have no value of their own here, such as the node agent's AMBIENT_DNS_CAPTURE.
 istiod:
   # All serve, one writes. With one, no disruption budget holds its node.
   replicas: 2
@@ -51,6 +52,7 @@ istiod:
   limits: {}
   nodeSelector: {}
   tolerations: []
+  env: {}
 
 cni:
   # Where the nodes' runtime looks for network configurations and plugins; `platform` replaces a folder left at its default.
@@ -66,6 +68,7 @@ cni:
   limits: {}
   nodeSelector: {}
   tolerations: []
+  env: {}
 
 ztunnel:
   # How long open connections may go on after the next process has taken over.
@@ -74,3 +77,4 @@ ztunnel:
   limits: {}
   nodeSelector: {}
   tolerations: []
+  env: {}

@@ -383,6 +383,28 @@ fn the_agent_can_use_other_ports_or_leave_the_nodes_network() -> Result<()> {
 }
 
 #[test]
+fn each_program_takes_more_environment_variables() -> Result<()> {
+    for (part, container) in [
+        ("istiod", ISTIOD),
+        ("cni", AGENT_CONTAINER),
+        ("ztunnel", PROXY),
+    ] {
+        let variable = |name, value| {
+            (
+                format!("{container}/env/{name}"),
+                json!({"name": name, "value": value}),
+            )
+        };
+        let [(a, no), (b, number)] = [variable("A", "false"), variable("B", "2000000")];
+        check(
+            &[&format!("{part}.env.A=false,{part}.env.B=2000000")],
+            &[(&a, no), (&b, number)],
+        )?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_global_value_that_has_no_effect_gets_a_warning() -> Result<()> {
     let home = tempfile::tempdir()?;
     let values = "--set=global.hub=r.example,global.proxy.image=envoy,global.proxy.clusterDomain=a,global.platform=gkr,\
@@ -550,6 +572,8 @@ fn what_cannot_be_meant_is_refused_with_the_value_that_says_it() -> Result<()> {
             "ztunnel.gracePeriodSeconds=0",
             "/ztunnel/gracePeriodSeconds",
         ),
+        ("cni.healthPort=15014", "must differ"),
+        ("cni.env.A-B=1", "A-B"),
         ("crds=no way", "/crds"),
         ("platform=gkr", "/platform"),
         ("sideBySide=maybe", "/sideBySide"),

@@ -2,60 +2,19 @@
 //! Finds what in a set of objects works under Istio and not, or differently, under Culvert. Pure.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
-use cluster::{Document, Documents, Problem};
+use cluster::{Document, Documents, Kind};
+use istiod_lite::facts::mistakes::{self, NO_INGRESS as INGRESS};
 use istiod_lite::{analysis::Analysis, installation::Installation};
 use serde_json::Value;
 
-use super::policies;
-use super::{items, text};
+use super::{items, policies, settings, text};
+use crate::finding::object_name;
 use crate::ztunnels::SIDE_BY_SIDE_REVISION as REVISION;
 
 pub(super) const REMOTE_CLUSTER_LABEL: &str = "istio/multiCluster";
 const REVISION_LABEL: &str = "istio.io/rev";
 const AMBIENT: &str = "move it to ambient mode under Istio first: Culvert has no sidecars";
-const INGRESS: &str = "Culvert has no ingress or egress gateway; this one needs istiod";
-
-pub(super) struct UnsupportedKind {
-    /// As kubectl names it.
-    pub(super) resource: &'static str,
-    kind: &'static str,
-    message: &'static str,
-}
-
-pub(super) const UNSUPPORTED_KINDS: [UnsupportedKind; 6] = [
-    UnsupportedKind {
-        resource: "envoyfilters.networking.istio.io",
-        kind: "EnvoyFilter",
-        message: "has no effect: Culvert's proxies are not Envoy",
-    },
-    UnsupportedKind {
-        resource: "gateways.networking.istio.io",
-        kind: "Gateway",
-        message: INGRESS,
-    },
-    UnsupportedKind {
-        resource: "sidecars.networking.istio.io",
-        kind: "Sidecar",
-        message: "has no effect: Culvert has no sidecars",
-    },
-    UnsupportedKind {
-        resource: "proxyconfigs.networking.istio.io",
-        kind: "ProxyConfig",
-        message: "has no effect; configure a waypoint with its Gateway's infrastructure.parametersRef",
-    },
-    UnsupportedKind {
-        resource: "workloadgroups.networking.istio.io",
-        kind: "WorkloadGroup",
-        message: "has no effect: Culvert does not register virtual machines",
-    },
-    UnsupportedKind {
-        resource: "trafficextensions.extensions.istio.io",
-        kind: "TrafficExtension",
-        message: "has no effect: Culvert's waypoint runs no extensions",
-    },
-];
 
 /// The order is that of the report. The names are those of the JSON output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,75 +25,7 @@ pub(super) enum Effect {
     Unsupported,
 }
 
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Finding {
-    pub(super) effect: Effect,
-    /// As in `Pod shop/web`.
-    pub(super) object: Option<String>,
-    pub(super) field: Option<String>,
-    pub(super) file: Option<String>,
-    pub(super) line: Option<u32>,
-    pub(super) message: String,
-}
-
-impl Finding {
-    /// An empty `field` means the whole object.
-    pub(super) fn new(effect: Effect, document: &Document, field: &str, message: &str) -> Self {
-        Self {
-            effect,
-            object: Some(object_name(
-                document.kind(),
-                document.namespace(),
-                document.name(),
-            )),
-            field: non_empty(field),
-            file: non_empty(&document.file.to_string_lossy()),
-            line: document.line(field),
-            message: message.to_owned(),
-        }
-    }
-
-    fn of_problem(effect: Effect, problem: &Problem) -> Self {
-        Self {
-            effect,
-            object: problem.object.as_ref().map(ToString::to_string),
-            field: problem.field.clone(),
-            file: non_empty(&problem.file.to_string_lossy()),
-            line: problem.line,
-            message: problem.reason.clone(),
-        }
-    }
-}
-
-/// Prints `web.yaml:12: Service shop/web: spec.ports: MESSAGE`, with control characters escaped.
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let location = self.file.as_ref().map(|file| match self.line {
-            Some(line) => format!("{file}:{line}"),
-            None => file.clone(),
-        });
-        let parts = [&location, &self.object, &self.field].into_iter().flatten();
-        let parts: Vec<&str> = parts.chain([&self.message]).map(String::as_str).collect();
-        parts
-            .join(": ")
-            .chars()
-            .try_for_each(|c| match c.is_control() {
-                true => write!(f, "{}", c.escape_default()),
-                false => write!(f, "{c}"),
-            })
-    }
-}
-
-fn non_empty(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| text.to_owned())
-}
-
-fn object_name(kind: &str, namespace: &str, name: &str) -> String {
-    match namespace {
-        "" => format!("{kind} {name}"),
-        _ => format!("{kind} {namespace}/{name}"),
-    }
-}
+pub(super) type Finding = crate::finding::Finding<Effect>;
 
 /// All findings, sorted by effect and object.
 pub(super) fn of(documents: &Documents, system_namespace: &str) -> Vec<Finding> {
@@ -145,8 +36,12 @@ pub(super) fn of(documents: &Documents, system_namespace: &str) -> Vec<Finding> 
     for document in &documents.objects {
         findings.extend(stops_working(document, system_namespace));
         findings.extend(workload_proxy(document));
+        if document.kind() == "DestinationRule" {
+            add_tls_settings(document, "spec", &document.value["spec"], &mut findings);
+        }
     }
     findings.extend(policies::differences(&documents.objects));
+    findings.extend(settings::differences(&documents.objects, system_namespace));
     let installation = Installation::new(system_namespace.to_owned(), &[REVISION.to_owned()]);
     let analysis = Analysis::new(&documents.objects, installation);
     for problem in analysis.caller_dependent_policies() {
@@ -178,15 +73,8 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
         false => format!("metadata.labels.{name}"),
     };
     let (group, kind) = (document.group(), document.kind());
-    let is_this = |one: &&UnsupportedKind| {
-        one.kind == kind
-            && one
-                .resource
-                .split_once('.')
-                .is_some_and(|(_, its)| its == group)
-    };
-    if let Some(unsupported) = UNSUPPORTED_KINDS.iter().find(is_this) {
-        return found("", unsupported.message);
+    if let Some(message) = Kind::find(group, kind).and_then(mistakes::unserved) {
+        return found("", message);
     }
     match (group, kind) {
         ("", "Namespace") => {
@@ -216,6 +104,10 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
             );
             found("data.mesh", &message)
         }
+        ("extensions.istio.io", "WasmPlugin") => found(
+            "",
+            "Culvert runs no plugins: the requests that it covers fail, or pass unfiltered with failStrategy FAIL_OPEN",
+        ),
         ("networking.k8s.io", "Ingress") => {
             let annotated = text(&metadata["annotations"]["kubernetes.io/ingress.class"]);
             let classes = [annotated, document.text("/spec/ingressClassName")];
@@ -236,6 +128,30 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
         }
         _ => None,
     }
+}
+
+/// The TLS settings, at any depth of a DestinationRule, with which a waypoint would refuse the host.
+fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut BTreeSet<Finding>) {
+    let message = match (field.rsplit_once(".tls."), value) {
+        (Some((_, "insecureSkipVerify")), Value::Bool(true)) => {
+            "Culvert always verifies the server, so it refuses this host; set caCertificates instead"
+        }
+        (Some((_, "credentialName")), Value::String(_)) => {
+            "Culvert does not send Secrets to waypoints; mount this one in the waypoint first (deploy/README.md)"
+        }
+        (_, Value::Object(fields)) => {
+            return fields.iter().for_each(|(key, value)| {
+                add_tls_settings(rule, &format!("{field}.{key}"), value, findings)
+            });
+        }
+        (_, Value::Array(list)) => {
+            return (0..).zip(list).for_each(|(at, value)| {
+                add_tls_settings(rule, &format!("{field}[{at}]"), value, findings)
+            });
+        }
+        _ => return,
+    };
+    findings.insert(Finding::new(Effect::StopsWorking, rule, field, message));
 }
 
 /// A pod or pod template with a sidecar, or that is a gateway. The pods of one owner give the same finding.
@@ -266,6 +182,10 @@ fn workload_proxy(document: &Document) -> Option<Finding> {
     let mut finding = Finding::new(Effect::StopsWorking, document, "", &message);
     if let Some(owner) = document.value.pointer("/metadata/ownerReferences/0") {
         let (kind, name) = (text(&owner["kind"]), text(&owner["name"]));
+        let hash = format!("-{}", setting("pod-template-hash").unwrap_or_default());
+        let (kind, name) = name
+            .strip_suffix(&hash)
+            .map_or((kind, name), |name| ("Deployment", name));
         finding.object = Some(object_name(kind, document.namespace(), name));
     }
     Some(finding)

@@ -6,10 +6,19 @@ use std::collections::BTreeSet;
 use cluster::{Document, Documents, Kind, Problem, Severity};
 use serde_json::json;
 
-use super::findings::{REMOTE_CLUSTER_LABEL, UNSUPPORTED_KINDS};
+use super::findings::REMOTE_CLUSTER_LABEL;
 use super::{items, text};
 use crate::admin::Error;
 use crate::kubectl::Cluster;
+
+const OTHER_KINDS: [&str; 6] = [
+    "pods",
+    "services",
+    "deployments.apps",
+    "daemonsets.apps",
+    "statefulsets.apps",
+    "ingresses.networking.k8s.io",
+];
 
 /// Reads the cluster. A kind that cannot be listed becomes a problem, and the others are still read.
 ///
@@ -18,17 +27,12 @@ use crate::kubectl::Cluster;
 pub(super) fn read(cluster: &Cluster, system_namespace: &str) -> Result<Documents, Error> {
     let mut documents = Documents::default();
     add(&mut documents, Ok(cluster.list(&["namespaces"])?));
-    let mesh_kinds = Kind::ALL.iter();
+    let mesh_kinds = Kind::ALL.iter().chain(Kind::ADVISORY);
     let mesh_kinds =
         mesh_kinds.filter(|kind| kind.is_istio() || kind.group().starts_with("gateway."));
     let resources = mesh_kinds
         .map(|kind| format!("{}.{}", kind.plural(), kind.group()))
-        .chain(
-            UNSUPPORTED_KINDS
-                .iter()
-                .map(|kind| kind.resource.to_owned()),
-        )
-        .chain(["pods", "services", "ingresses.networking.k8s.io"].map(str::to_owned));
+        .chain(OTHER_KINDS.map(str::to_owned));
     for resource in resources {
         add(
             &mut documents,

@@ -44,6 +44,13 @@ fn gateway(class: &str) -> String {
     object("gateway.networking.k8s.io/v1", "Gateway", "", &spec)
 }
 
+fn rule(tls: &str) -> String {
+    let spec = format!(
+        "spec: {{host: a.example, subsets: [{{name: a, trafficPolicy: {{tls: {{mode: SIMPLE, {tls}}}}}}}]}}"
+    );
+    object("networking.istio.io/v1", "DestinationRule", "", &spec)
+}
+
 fn pod(role: &str) -> String {
     let spec = format!(
         "spec: {{initContainers: [{{name: istio-proxy, args: [proxy, {role}]}}], containers: []}}"
@@ -96,6 +103,23 @@ fn what_needs_envoy_sidecars_or_istiod_stops_working() {
         ),
         (gateway("istio"), "spec.gatewayClassName"),
         (pod("sidecar"), ""),
+        (
+            object(
+                "extensions.istio.io/v1alpha1",
+                "WasmPlugin",
+                "",
+                "spec: {url: 'oci://a/b', targetRefs: [{kind: Service, name: s}]}",
+            ),
+            "",
+        ),
+        (
+            rule("insecureSkipVerify: true"),
+            "spec.subsets[0].trafficPolicy.tls.insecureSkipVerify",
+        ),
+        (
+            rule("credentialName: bank"),
+            "spec.subsets[0].trafficPolicy.tls.credentialName",
+        ),
         (pod("router"), ""),
     ];
     for (manifest, field) in cases {
@@ -174,7 +198,7 @@ fn policies_that_culvert_reads_more_strictly_are_listed_once() {
 
 #[test]
 fn unsupported_fields_and_unreadable_documents_are_listed_with_their_lines() {
-    let spec = "spec:\n  host: a.example\n  trafficPolicy:\n    tls: {mode: SIMPLE, insecureSkipVerify: true}";
+    let spec = "spec:\n  host: a.example\n  trafficPolicy:\n    tunnel: {targetHost: a.example, targetPort: 1}";
     let findings =
         found(&(object("networking.istio.io/v1", "DestinationRule", "", spec) + "---\n["));
     let places: Vec<_> = findings.iter().map(|one| (one.effect, one.line)).collect();
@@ -221,10 +245,86 @@ fn a_policy_on_callers_behind_a_waypoint_differs_unless_the_mesh_follows_istio()
 }
 
 #[test]
+fn a_setting_of_istios_programs_is_listed_until_culverts_install_repeats_it() {
+    let workload = |kind, name, container: &str, volume: &str| {
+        let volumes = format!("[{{name: {volume}, hostPath: {{path: /own/bin}}}}]");
+        let spec = format!(
+            "spec: {{template: {{spec: {{containers: [{{{container}}}], volumes: {volumes}}}}}}}"
+        );
+        object("apps/v1", kind, "", &spec).replace("istio-a", name)
+    };
+    let config = |name, data: &str| {
+        object("v1", "ConfigMap", "", &format!("data: {data}")).replace("istio-a", name)
+    };
+    let messages = |manifests: &[String]| -> Vec<String> {
+        found(&manifests.concat())
+            .into_iter()
+            .map(|one| one.message)
+            .collect()
+    };
+    let mut manifests = vec![
+        workload(
+            "Deployment",
+            "istiod",
+            "args: [discovery, --domain, corp.local], env: [{name: CLUSTER_ID, value: east}]",
+            "a",
+        ),
+        workload("DaemonSet", "istio-cni-node", "", "cni-bin-dir"),
+        config(
+            "istio-cni-config",
+            "{AMBIENT_DNS_CAPTURE: 'false', AMBIENT_IPV6: 'true'}",
+        ),
+        config("istio", "{mesh: 'trustDomain: corp.example'}"),
+    ];
+    let before = messages(&manifests);
+    let values = before
+        .iter()
+        .filter_map(|message| Some(message.split_once("chart value ")?.1));
+    assert_eq!(
+        values.collect::<Vec<_>>(),
+        [
+            "cni.env.AMBIENT_DNS_CAPTURE",
+            "cni.binDir, or platform",
+            "clusterDomain",
+            "clusterId"
+        ]
+    );
+    manifests.extend([
+        workload(
+            "Deployment",
+            "istiod-culvert",
+            "args: [--cluster-id=east], env: [{name: CLUSTER_DOMAIN, value: corp.local}]",
+            "a",
+        ),
+        workload(
+            "DaemonSet",
+            "istio-cni-node-culvert",
+            "env: [{name: AMBIENT_DNS_CAPTURE, value: 'false'}]",
+            "cni-bin",
+        ),
+    ]);
+    assert_eq!(messages(&manifests), [""; 0]);
+    manifests.extend([
+        workload(
+            "DaemonSet",
+            "ztunnel",
+            "env: [{name: CA_ADDRESS, value: 'csr.example:443'}]",
+            "a",
+        ),
+        config("istio-culvert", "{mesh: 'sourceBehindWaypoint: WAYPOINT'}"),
+    ]);
+    let after = messages(&manifests);
+    assert!(
+        matches!(&after[..], [ca, key] if ca.contains("external CA") && key.contains("lacks trustDomain")),
+        "{after:?}"
+    );
+}
+
+#[test]
 fn the_pods_of_one_owner_are_one_finding() {
     let pods = ["a", "b"].map(|name| {
-        let owners = json!([{ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "1" }]);
-        let annotations = json!({ "sidecar.istio.io/status": "{}" });
+        let owners = json!([{ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web-5f6", "uid": "1" }]);
+        let annotations = json!({ "sidecar.istio.io/status": "{}", "pod-template-hash": "5f6" });
         let metadata = json!({ "name": name, "namespace": "shop", "ownerReferences": owners, "annotations": annotations });
         json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata }).into()
     });
@@ -237,7 +337,7 @@ fn the_pods_of_one_owner_are_one_finding() {
     assert!(
         findings[0]
             .to_string()
-            .starts_with("ReplicaSet shop/web: has a sidecar")
+            .starts_with("Deployment shop/web: has a sidecar")
     );
 }
 

@@ -36,6 +36,10 @@
 {{- end }}
 {{- end }}
 
+{{- if eq (int (.Values.cni.healthPort | default 8000)) (int (.Values.cni.metricsPort | default 15014)) }}
+{{- fail "cni.healthPort and cni.metricsPort must differ" }}
+{{- end }}
+
 {{- $pullSecrets := list }}
 {{- range .Values.image.pullSecrets | default $global.imagePullSecrets }}
 {{- $pullSecrets = append $pullSecrets (kindIs "map" . | ternary . (dict "name" .)).name }}
@@ -64,7 +68,7 @@
 {{- define "culvert.warnings" -}}
 {{- $honoured := list "imagePullSecrets" "imagePullPolicy" "defaultNodeSelector" "defaultTolerations" "proxy.clusterDomain" "multiCluster.clusterName" }}
 {{- $platforms := list "eks" "gke" "aks" "k3s" "k3d" "microk8s" "minikube" "openshift" }}
-{{- $instead := dict "hub" "image.registry" "tag" "image.tag" "trustDomain" "trustDomain" "logging" "logLevel" "defaultResources" "requests and limits of istiod, cni and ztunnel" }}
+{{- $instead := dict "platform" (print "one of " (join ", " $platforms)) "hub" "image.registry" "tag" "image.tag" "trustDomain" "trustDomain" "logging" "logLevel" "defaultResources" "requests and limits of istiod, cni and ztunnel" }}
 {{- $given := dict }}
 {{- range $key, $value := .Values.global }}
 {{- if and (has $key (list "proxy" "multiCluster")) (kindIs "map" $value) }}

@@ -41,6 +41,16 @@ rules:
 - apiGroups: [gateway.networking.k8s.io]
   resources: [backendtlspolicies, gatewayclasses, gateways, grpcroutes, httproutes, tcproutes, tlsroutes]
   verbs: [list, watch]
+# Only to report mistakes: a NetworkPolicy that blocks HBONE, and Istio's kinds that have no effect here.
+- apiGroups: [networking.k8s.io]
+  resources: [networkpolicies]
+  verbs: [list, watch]
+- apiGroups: [networking.istio.io]
+  resources: [envoyfilters, gateways, proxyconfigs, sidecars, workloadgroups]
+  verbs: [list, watch]
+- apiGroups: [extensions.istio.io]
+  resources: [trafficextensions]
+  verbs: [list, watch]
 # Whether the cluster has a kind at all: the Gateway API's standard channel lacks TCPRoute and TLSRoute, and what is not
 # there is not waited for.
 - apiGroups: [apiextensions.k8s.io]
@@ -306,6 +316,9 @@ spec:
         - {name: PLATFORM, value: openshift}
         {{- end }}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
+        {{- range $name, $value := .Values.istiod.env }}
+        - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
+        {{- end }}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}
         {{- with $settings.clusterDomain }}

@@ -222,6 +222,9 @@ spec:
         - {name: CHAINED_CNI_PLUGIN, value: 'false'}
         {{- end }}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
+        {{- range $name, $value := .Values.cni.env }}
+        - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
+        {{- end }}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}
         ports:

@@ -91,6 +91,9 @@ spec:
         - {name: ZTUNNEL_RESOURCE_CPU_LIMIT, value: {{ quote . }}}
         {{- end }}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
+        {{- range $name, $value := .Values.ztunnel.env }}
+        - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
+        {{- end }}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}
         {{- with $settings.clusterDomain }}

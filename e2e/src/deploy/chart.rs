@@ -122,7 +122,7 @@ const ISTIOD: Template = Template {
         {{- end }}"#,
         ),
         CLUSTER_DOMAIN,
-        LOG,
+        (LOG, "VARIABLES(istiod)"),
         (
             "          requests: {cpu: 100m, memory: 256Mi}",
             "RESOURCES(istiod)",
@@ -213,7 +213,7 @@ const AGENT: Template = Template {
         - --health=[::]:{{ $settings.healthPort }}
         {{- end }}",
         ),
-        LOG,
+        (LOG, "VARIABLES(cni)"),
         (
             "          requests: {cpu: 100m, memory: 100Mi}",
             "RESOURCES(cni)",
@@ -286,7 +286,7 @@ const ZTUNNEL: Template = Template {
         {{- end }}",
         ),
         CLUSTER_DOMAIN,
-        LOG,
+        (LOG, "VARIABLES(ztunnel)"),
         (
             "          requests: {cpu: 200m, memory: 512Mi}",
             "RESOURCES(ztunnel)",
@@ -365,10 +365,7 @@ const METADATA: &str = "\nmetadata:\n";
 /// The only thing that the chart's definitions have and the base's don't.
 pub const KEPT: (&str, &str) = ("helm.sh/resource-policy", "keep");
 
-const LOG: (&str, &str) = (
-    "        - {name: RUST_LOG, value: info}",
-    "        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}",
-);
+const LOG: &str = "        - {name: RUST_LOG, value: info}";
 
 /// Each template's path and text, as they follow from the base.
 ///
@@ -394,7 +391,7 @@ impl Template {
         ensure!(!base.contains("{{"), "Helm would take {{{{ for its own");
         let mut text = base.to_owned();
         for (line, becomes) in self.lines {
-            let becomes = with_resources(&with_image(becomes)).replace("LINE", line);
+            let becomes = with_values(&with_image(becomes)).replace("LINE", line);
             let line = format!("\n{}\n", with_version(line));
             let found = text.matches(&line).count();
             ensure!(
@@ -445,19 +442,28 @@ fn with_image(line: &str) -> String {
     )
 }
 
-/// `RESOURCES(name)` is the requests and limits in the values under this name.
-fn with_resources(line: &str) -> String {
-    let name = line
-        .strip_prefix("RESOURCES(")
-        .and_then(|rest| rest.strip_suffix(')'));
-    let Some(name) = name else {
+/// `RESOURCES(name)` is the requests and limits in the values under this name, and `VARIABLES(name)` the log level and `env`.
+fn with_values(line: &str) -> String {
+    let Some((call, name)) = line.strip_suffix(')').and_then(|call| call.split_once('(')) else {
         return line.to_owned();
     };
-    "          requests: {{ toJson .Values.NAME.requests }}
+    let template = match call {
+        "RESOURCES" => {
+            "          requests: {{ toJson .Values.NAME.requests }}
           {{- with .Values.NAME.limits }}
           limits: {{ toJson . }}
           {{- end }}"
-        .replace("NAME", name)
+        }
+        // Helm reads a number in a values file as a float, which `toString` would print with an exponent.
+        "VARIABLES" => {
+            r#"        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
+        {{- range $name, $value := .Values.NAME.env }}
+        - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
+        {{- end }}"#
+        }
+        _ => return line.to_owned(),
+    };
+    template.replace("NAME", name)
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ spec: {selector: {}}
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata: {name: bank, namespace: shop}
-spec: {host: bank.example, trafficPolicy: {tls: {mode: SIMPLE, insecureSkipVerify: true}}}
+spec: {host: bank.example, trafficPolicy: {tunnel: {targetHost: a.example, targetPort: 1}}}
 ";
 
 #[tokio::test(flavor = "multi_thread")]
