@@ -110,10 +110,12 @@ impl Apply {
 impl Delete {
     pub(super) fn run(self, access: &Access) -> Result<ExitCode> {
         let namespace = self.scope.namespace.as_deref();
-        let keys = match &self.kind {
+        let mut keys = match &self.kind {
             Some(kind) => keys(kind, &self.names, namespace)?,
             None => manifests::keys(&Documents::read(&self.files.filename), namespace)?,
         };
+        // Deleting a Namespace deletes its contents, which would then be missing.
+        keys.sort_by_key(|key| key.namespace.is_none());
         self.scope.with_store(access, async |store| {
             let mut missing = Vec::new();
             for key in &keys {
