@@ -12,6 +12,7 @@
 
 mod overlay;
 mod plan;
+mod snapshot;
 mod state;
 mod status;
 
@@ -25,7 +26,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 pub use self::plan::{PodSettings, Settings};
-use self::state::{State, Task};
+pub use self::snapshot::tasks;
+use self::state::State;
+pub use self::state::Task;
 use crate::{
     controller, index::Index, installation, istiod::Detector, leader::Leadership, wellknown,
 };

@@ -28,7 +28,7 @@ const VERSION: u32 = 5;
 
 /// What is to be done about one object.
 #[derive(Debug, PartialEq)]
-pub(super) enum Task {
+pub enum Task {
     /// Have it say this.
     Make { object: ObjectKey, body: Value },
     /// Have its status say this.
