@@ -9,12 +9,17 @@ pub mod api_server;
 pub mod cgroups;
 pub mod container;
 pub mod control_plane;
+pub mod controllers;
+pub mod endpoint;
 pub mod in_force;
 pub mod kubelet;
+pub mod mirror;
 pub mod objects;
 pub mod probe;
 pub mod resolver;
 pub mod sandbox;
+pub mod services;
+pub mod variables;
 pub mod volumes;
 
 use std::io::Write as _;
@@ -212,7 +217,10 @@ async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> 
         }
         clusters.push((state, Rc::new(objects)));
     }
-    if server.is_some() {
+    if let Some(server) = &server {
+        if mesh == Mesh::BuiltIn {
+            server.serve_kubelets().await?;
+        }
         progress("the API server serves, and holds the built-in cluster");
     }
     write_json(&state.record(), record)?;
@@ -243,7 +251,15 @@ async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> 
     }
     let cgroups = Rc::new(Cgroups::make());
     let mut kubelets = Vec::new();
+    let mut tasks = Vec::new();
     for (state, objects) in clusters {
+        if server.is_none() {
+            tasks.push(controllers::start(state.clone()).await?);
+        }
+        if mesh == Mesh::BuiltIn {
+            let nodes = layout.nodes(state.cluster());
+            tasks.push(services::start(state.clone(), nodes, objects.source()?));
+        }
         kubelets.push(Kubelet::start(
             state,
             layout,
@@ -266,6 +282,7 @@ async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> 
 
     stop.cancelled().await;
     end.abort();
+    tasks.iter().for_each(tokio::task::JoinHandle::abort);
     for kubelet in kubelets {
         kubelet.stop().await;
     }
@@ -342,22 +359,11 @@ async fn wait_for_the_end(stop: CancellationToken) {
 }
 
 async fn apply_folder(objects: &Objects, folder: &std::path::Path) -> Result<()> {
-    let entries =
-        std::fs::read_dir(folder).with_context(|| format!("--manifests {}", folder.display()))?;
-    let mut paths: Vec<PathBuf> = entries
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .collect();
-    paths.retain(|path| {
-        path.extension()
-            .is_some_and(|ending| ["yaml", "yml", "json"].iter().any(|known| ending == *known))
-    });
-    paths.sort();
-    for path in paths {
-        let text = std::fs::read_to_string(&path)
-            .with_context(|| format!("cannot read {}", path.display()))?;
-        objects.apply(&path.to_string_lossy(), &text).await?;
+    let input = manifests::Input::check(cluster::Documents::read([folder]), None)?;
+    for note in &input.notes {
+        progress(format!("note: {}", crate::table::printable(note)));
     }
-    Ok(())
+    objects.apply_input(&input).await.map(drop)
 }
 
 fn write_hosts(state: &StateDir) -> Result<()> {

@@ -15,7 +15,8 @@ use futures_util::TryStreamExt as _;
 use netlink_packet_route::rule::RuleAction;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rtnetlink::{
-    Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder,
+    Handle, LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth,
+    RouteMessageBuilder,
 };
 
 use crate::state::StateDir;
@@ -161,6 +162,13 @@ pub fn attach_pod(
             LinkUnspec::new_with_index(host).controller(bridge).up(),
         )
         .await?;
+        // A Service can lead a pod back to itself.
+        let hairpin = LinkBridgePort::new(host).hairpin(true).build();
+        link.link()
+            .set_port(hairpin)
+            .execute()
+            .await
+            .context("hairpin mode")?;
         set(
             &link,
             LinkUnspec::new_with_index(peer)

@@ -56,6 +56,18 @@ impl Node {
         }
     }
 
+    /// The node that has this address, or whose pod has it.
+    pub fn of_address(address: IpAddr) -> Option<Self> {
+        Self::ALL.into_iter().find(|node| {
+            let pods = node.pod_network();
+            node.uplink().both().contains(&address)
+                || match address {
+                    IpAddr::V4(address) => address.octets()[..3] == pods.v4.octets()[..3],
+                    IpAddr::V6(address) => address.octets()[..8] == pods.v6.octets()[..8],
+                }
+        })
+    }
+
     pub fn other(self) -> Self {
         match self {
             Self::A => Self::B,

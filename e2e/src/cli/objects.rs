@@ -117,11 +117,15 @@ impl Delete {
         // Deleting a Namespace deletes its contents, which would then be missing.
         keys.sort_by_key(|key| key.namespace.is_none());
         self.scope.with_store(access, async |store| {
+            // For all keys at once: the controllers empty a Namespace as soon as it is deleted.
+            let _lock = match &store {
+                Store::Folder(folder) => Some(manifests::assigned::lock(folder)?),
+                Store::Server(_) => None,
+            };
             let mut missing = Vec::new();
             for key in &keys {
                 let existed = match &store {
                     Store::Folder(folder) => {
-                        let _lock = manifests::assigned::lock(folder)?;
                         let exists = manifests::file_of(folder, key).exists();
                         if exists {
                             manifests::delete(folder, key)?;

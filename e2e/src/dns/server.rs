@@ -2,24 +2,26 @@
 //! The lab's DNS server: port 53 over UDP and TCP, in a place of its own beside the nodes. It prints a line for each query.
 
 use std::net::{Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
+use crate::dns::cluster::records_for;
 use crate::dns::message::Message;
 use crate::dns::zone::{Transport, respond};
 
-/// Serves until the process ends.
-pub async fn serve() -> Result<()> {
+/// Serves until the process ends. `state` is the lab's state directory.
+pub async fn serve(state: PathBuf) -> Result<()> {
     let address = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 53);
     let udp = UdpSocket::bind(address).await.context("UDP port 53")?;
     let tcp = TcpListener::bind(address).await.context("TCP port 53")?;
     println!("serving on {address}");
-    tokio::try_join!(serve_udp(udp), serve_tcp(tcp)).map(|_| ())
+    tokio::try_join!(serve_udp(udp, &state), serve_tcp(tcp, &state)).map(|_| ())
 }
 
-async fn serve_udp(socket: UdpSocket) -> Result<()> {
+async fn serve_udp(socket: UdpSocket, state: &Path) -> Result<()> {
     let mut buffer = vec![0; 65_535];
     loop {
         let (length, peer) = match socket.recv_from(&mut buffer).await {
@@ -31,7 +33,8 @@ async fn serve_udp(socket: UdpSocket) -> Result<()> {
             }
         };
         note("udp", peer, &buffer[..length]);
-        if let Some(response) = respond(&buffer[..length], Transport::Udp)
+        let records = || records_for(state, peer.ip().to_canonical());
+        if let Some(response) = respond(&buffer[..length], Transport::Udp, records)
             && let Err(error) = socket.send_to(&response, peer).await
         {
             println!("udp {peer}: the answer could not be sent: {error}");
@@ -39,23 +42,25 @@ async fn serve_udp(socket: UdpSocket) -> Result<()> {
     }
 }
 
-async fn serve_tcp(listener: TcpListener) -> Result<()> {
+async fn serve_tcp(listener: TcpListener, state: &Path) -> Result<()> {
     loop {
         let (socket, peer) = listener.accept().await.context("TCP")?;
+        let state = state.to_owned();
         tokio::task::spawn_local(async move {
             // It ends with whoever closes it first.
-            let _ended = converse(socket, peer).await;
+            let _ended = converse(socket, peer, &state).await;
         });
     }
 }
 
-async fn converse(mut socket: TcpStream, peer: SocketAddr) -> Result<()> {
+async fn converse(mut socket: TcpStream, peer: SocketAddr, state: &Path) -> Result<()> {
     loop {
         let length = socket.read_u16().await?;
         let mut query = vec![0; length.into()];
         socket.read_exact(&mut query).await?;
         note("tcp", peer, &query);
-        if let Some(response) = respond(&query, Transport::Tcp) {
+        let records = || records_for(state, peer.ip().to_canonical());
+        if let Some(response) = respond(&query, Transport::Tcp, records) {
             let length = u16::try_from(response.len())?.to_be_bytes();
             socket.write_all(&[&length[..], &response].concat()).await?;
         }

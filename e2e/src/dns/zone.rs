@@ -1,17 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Pure: what the lab's DNS server answers. Its zone, `lab.example`, has a name for everything that a proxy in between
-//! could spoil; of names elsewhere, the cluster's own included, it says that they do not exist.
+//! could spoil. It also has the cluster's records; no other name exists.
+
+use std::net::IpAddr;
 
 use anyhow::Result;
 
+use crate::dns::cluster::{Record, Records};
 use crate::dns::message::{self, Edns, edns_bytes, header, name_bytes, record_bytes};
-use crate::topology::resolver;
+use crate::topology::{TRUST_DOMAIN, resolver};
 
-/// Everything that the server knows lies below it.
+/// The zone of the names that are not the cluster's.
 pub const ZONE: &str = "lab.example";
 const TTL: u32 = 17;
 /// An EDNS option that no standard knows, with bytes that mean nothing.
 pub const ODD_OPTION: (u16, &str) = (65001, "6c6162ff");
+/// The longest chain of aliases that is followed.
+const MAX_ALIASES: usize = 8;
+/// As CoreDNS has it.
+const CLUSTER_TTL: u32 = 5;
 const PLAIN_PAYLOAD: usize = 512;
 const OWN_PAYLOAD: u16 = 1400;
 const QUESTION_NAME: [u8; 2] = [0xc0, 12];
@@ -22,14 +29,27 @@ pub enum Transport {
     Tcp,
 }
 
-/// The answer to a query; none where the server is to keep silent.
-pub fn respond(query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+/// The answer to a query; none where the server is to keep silent. `cluster` is called only for a name of the cluster.
+pub fn respond(
+    query: &[u8],
+    transport: Transport,
+    cluster: impl FnOnce() -> Records,
+) -> Option<Vec<u8>> {
     let asked = Asked::of(query).ok()?;
-    let (name, record_type) = (asked.name.as_str(), asked.record_type);
+    let (mut name, record_type) = (asked.name.clone(), asked.record_type);
+    let mut reply = Reply {
+        owner: QUESTION_NAME.to_vec(),
+        ..Reply::default()
+    };
+    if name.ends_with(&format!(".{TRUST_DOMAIN}.")) {
+        match reply.of_cluster(&cluster(), name, record_type).ok()? {
+            Some(unknown) => name = unknown,
+            None => return reply.write(&asked, transport).ok(),
+        }
+    }
     let below = name
         .strip_suffix(&format!("{ZONE}."))
         .map(|rest| rest.trim_end_matches('.'));
-    let mut reply = Reply::default();
     let built = match below {
         Some("silence") => return None,
         Some("broken") => reply.refuse(2),
@@ -71,6 +91,8 @@ impl Asked {
 
 #[derive(Default)]
 struct Reply {
+    /// The name that is being answered: the question's, or the target of an alias.
+    owner: Vec<u8>,
     rcode: u16,
     answers: Vec<Vec<u8>>,
     authorities: Vec<Vec<u8>>,
@@ -102,7 +124,47 @@ impl Reply {
         Ok(())
     }
 
+    /// Follows aliases. Returns the name at which the cluster's records end, unless they hold the whole answer.
+    fn of_cluster(
+        &mut self,
+        records: &Records,
+        mut name: String,
+        wanted: u16,
+    ) -> Result<Option<String>> {
+        for _ in 0..MAX_ALIASES {
+            let Some(found) = records.get(&name) else {
+                return Ok(Some(name));
+            };
+            let mut alias = None;
+            for record in found {
+                let (record_type, data) = match record {
+                    Record::Address(IpAddr::V4(address)) => (1, address.octets().to_vec()),
+                    Record::Address(IpAddr::V6(address)) => (28, address.octets().to_vec()),
+                    Record::Alias(target) => (5, name_bytes(alias.insert(target))?),
+                    Record::Port(port, host) => (
+                        33,
+                        [&[0, 0, 0, 100][..], &port.to_be_bytes(), &name_bytes(host)?].concat(),
+                    ),
+                };
+                if record_type == wanted || alias.is_some() {
+                    self.answers
+                        .push(record_bytes(&self.owner, record_type, CLUSTER_TTL, &data)?);
+                }
+            }
+            match alias.filter(|_| wanted != 5) {
+                Some(target) => {
+                    name = format!("{}.", target.trim_end_matches('.').to_ascii_lowercase())
+                }
+                None if self.answers.is_empty() => return self.missing(0).map(|()| None),
+                None => return Ok(None),
+            }
+            self.owner = name_bytes(&name)?;
+        }
+        self.refuse(2).map(|()| None)
+    }
+
     fn of_host(&mut self, host: &str, record_type: u16) -> Result<()> {
+        let owner = self.owner.clone();
         let target = name_bytes(&format!("host.{ZONE}"))?;
         let (v4, v6) = (resolver().v4.octets(), resolver().v6.octets());
         // As many names as there are tests to ask: what one has asked, a proxy remembers for a while.
@@ -111,30 +173,28 @@ impl Reply {
             _ => host,
         };
         match (host, record_type) {
-            ("host", 1) => self.answer(&QUESTION_NAME, 1, &v4),
-            ("host", 28) => self.answer(&QUESTION_NAME, 28, &v6),
+            ("host", 1) => self.answer(&owner, 1, &v4),
+            ("host", 28) => self.answer(&owner, 28, &v6),
             ("alias", 1) => {
-                self.answer(&QUESTION_NAME, 5, &target)?;
+                self.answer(&owner, 5, &target)?;
                 self.answer(&target, 1, &v4)
             }
             ("_echo._tcp", 33) => {
                 let data = [&[0, 10, 0, 5, 0x23, 0x28][..], &target].concat();
-                self.answer(&QUESTION_NAME, 33, &data)?;
+                self.answer(&owner, 33, &data)?;
                 self.additionals.push(record_bytes(&target, 1, TTL, &v4)?);
                 Ok(())
             }
-            ("mail", 15) => self.answer(&QUESTION_NAME, 15, &[&[0, 10][..], &target].concat()),
-            ("words" | "host", 16) => {
-                self.answer(&QUESTION_NAME, 16, b"\x0bhello world\x03\xff\x00\x22")
-            }
-            ("odd", 65280) => self.answer(&QUESTION_NAME, 65280, b"\x00\x01\xfe\xff"),
+            ("mail", 15) => self.answer(&owner, 15, &[&[0, 10][..], &target].concat()),
+            ("words" | "host", 16) => self.answer(&owner, 16, b"\x0bhello world\x03\xff\x00\x22"),
+            ("odd", 65280) => self.answer(&owner, 65280, b"\x00\x01\xfe\xff"),
             ("many", 1) => (0..100).try_for_each(|n| {
                 let address = [10, 78, 0, n];
-                self.answer(&QUESTION_NAME, 1, &address)
+                self.answer(&owner, 1, &address)
             }),
             ("large", 16) => (0..40).try_for_each(|n| {
                 let text = [&[99][..], &[b'a' + n % 26; 99]].concat();
-                self.answer(&QUESTION_NAME, 16, &text)
+                self.answer(&owner, 16, &text)
             }),
             ("host" | "alias" | "_echo._tcp" | "mail" | "words" | "odd" | "many" | "large", _) => {
                 self.missing(0)
@@ -213,7 +273,20 @@ mod tests {
                 options: Vec::new(),
             }),
         };
-        let response = respond(&query(&asking).unwrap(), transport)?;
+        let alias = |target: &str| Record::Alias(target.to_owned());
+        let records = [
+            ("web", Record::Address([10, 96, 0, 1].into())),
+            (
+                "_http._tcp.web",
+                Record::Port(80, "web.shop.svc.cluster.local.".to_owned()),
+            ),
+            ("inner", alias("Web.shop.svc.cluster.local")),
+            ("outer", alias("host.lab.example.")),
+            ("loop", alias("loop.shop.svc.cluster.local")),
+        ];
+        let records =
+            records.map(|(name, one)| (format!("{name}.shop.svc.cluster.local."), [one].into()));
+        let response = respond(&query(&asking).unwrap(), transport, || records.into())?;
         Some(Message::parse(&response).unwrap())
     }
 
@@ -247,6 +320,29 @@ mod tests {
         let elsewhere = ask("echo.shop.svc.cluster.local", "A", Transport::Udp, None).unwrap();
         assert_eq!(elsewhere.rcode, "NXDOMAIN");
         assert_eq!(ask("silence.lab.example", "A", Transport::Udp, None), None);
+    }
+
+    #[test]
+    fn cluster_names_are_answered_and_aliases_followed() {
+        for (name, record_type, rcode, expected) in [
+            ("WEB", "A", "NOERROR", &["10.96.0.1"][..]),
+            ("web", "AAAA", "NOERROR", &[]),
+            (
+                "_http._tcp.web",
+                "SRV",
+                "NOERROR",
+                &["0 100 80 web.shop.svc.cluster.local."],
+            ),
+            ("inner", "A", "NOERROR", &["10.96.0.1"]),
+            ("outer", "A", "NOERROR", &["10.77.0.53"]),
+            ("outer", "CNAME", "NOERROR", &["host.lab.example."]),
+            ("loop", "A", "SERVFAIL", &[]),
+        ] {
+            let name = format!("{name}.shop.svc.cluster.local");
+            let message = ask(&name, record_type, Transport::Tcp, None).unwrap();
+            assert_eq!(message.rcode, rcode, "{name}");
+            assert_eq!(message.data(record_type), expected, "{name}");
+        }
     }
 
     #[test]

@@ -27,11 +27,12 @@ impl Resolver {
     pub fn start(state: &StateDir, programs: Rc<Programs>) -> Self {
         let process = Process {
             program: programs.executable.clone(),
-            arguments: vec!["serve-dns".to_owned()],
+            arguments: vec!["serve-dns".to_owned(), state.root().display().to_string()],
             environment: [("RUST_BACKTRACE".to_owned(), "1".to_owned())].into(),
             grant: Grant::NOTHING,
             resolv_conf: None,
             cgroup: None,
+            view: None,
         };
         let stop = CancellationToken::new();
         let supervisor =

@@ -210,3 +210,16 @@ fn has_pod(lab: &Lab, name: &str) -> Result<bool> {
     let pods = lab.state().pods()?;
     Ok(pods.iter().any(|record| record.pod.to_string() == name))
 }
+
+#[test]
+fn a_pod_outside_the_mesh_reaches_services_by_name() -> Result<()> {
+    let (lab, _up) = lab();
+    for name in ["web.shop:80", "web-headless.shop.svc.cluster.local:8080"] {
+        eventually(name, HANG_TIMEOUT, || {
+            let report = lab.traffic("outside/legacy", &["get", name])?;
+            ensure!(report.is_done(), "{report:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,214 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Kubernetes' controllers and scheduler, for a lab without an API server.
+//!
+//! ```text
+//!  folder of manifests ─► snapshot ─► reconcile (pure) ─► changed objects, statuses, problems
+//! ```
+//! A pass holds the folder's lock, so it sees a command's changes whole. What a controller makes carries an annotation
+//! that names its owner; nothing else is deleted with an owner.
+
+mod addresses;
+mod folder;
+mod gateways;
+mod namespaces;
+mod scheduler;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+mod workloads;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use cluster::{Batch, Directory, Event, Kind, Object, ObjectKey, Partial, StatusWriter};
+use serde_json::{Value, json};
+use tokio::task::JoinHandle;
+
+use self::folder::Folder;
+use self::snapshot::{Key, NO_OWNER, Snapshot, owner, uid};
+use crate::lab::progress;
+use crate::manifests::{self, assigned};
+use crate::state::{StateDir, write_json};
+use crate::topology::Cluster;
+
+/// How often to look for changes that a source does not report: StatefulSets, DaemonSets and the roots.
+const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// The kinds whose status is written here.
+const WITH_STATUS: [Kind; 3] = [Kind::Deployment, Kind::Gateway, Kind::GatewayClass];
+
+/// One pass of all controllers, each before those that need its results.
+fn reconcile(
+    snapshot: &mut Snapshot,
+    deleted_namespaces: &[String],
+    cluster: Cluster,
+    roots: &str,
+) {
+    snapshot.delete_where(|key, _| deleted_namespaces.contains(&key.namespace));
+    // A Gateway owns a Deployment, which owns pods.
+    for _level in 0..2 {
+        let uids = snapshot.objects.values().map(uid).chain([NO_OWNER]);
+        let uids: BTreeSet<String> = uids.map(str::to_owned).collect();
+        snapshot.delete_where(|_, object| owner(object).is_some_and(|uid| !uids.contains(uid)));
+    }
+    namespaces::reconcile(snapshot);
+    addresses::reconcile(snapshot);
+    workloads::reconcile(snapshot);
+    scheduler::reconcile(snapshot);
+    namespaces::publish_roots(snapshot, roots);
+    gateways::reconcile(snapshot, cluster);
+}
+
+/// Runs the controllers of the cluster that `state` is seen from. The first pass is over when this returns.
+pub async fn start(state: StateDir) -> Result<JoinHandle<()>> {
+    let mut source = Directory::open(state.manifests()).context("cannot watch the manifests")?;
+    let mut controllers = Controllers {
+        folder: Folder::new(state.manifests()),
+        writer: StatusWriter::new(state.manifests(), "controllers")?,
+        state,
+        pods: BTreeMap::new(),
+        statuses: BTreeMap::new(),
+        namespaces: BTreeSet::new(),
+        roots: String::new(),
+        problems: Vec::new(),
+        due: true,
+    };
+    controllers.observe(source.next().await);
+    controllers.run()?;
+    Ok(tokio::task::spawn_local(async move {
+        let mut last_error = None;
+        loop {
+            if let Ok(batch) = tokio::time::timeout(SCAN_INTERVAL, source.next()).await {
+                controllers.observe(batch);
+            }
+            let error = controllers.run().err().map(|error| format!("{error:#}"));
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                progress(format!("controllers: {error}"));
+            }
+            last_error = error;
+        }
+    }))
+}
+
+struct Controllers {
+    state: StateDir,
+    folder: Folder,
+    writer: StatusWriter,
+    /// The uid and status of each pod.
+    pods: BTreeMap<ObjectKey, (String, Value)>,
+    /// The statuses that were written here, by uid.
+    statuses: BTreeMap<String, Value>,
+    /// The Namespaces after the last pass.
+    namespaces: BTreeSet<String>,
+    roots: String,
+    problems: Vec<String>,
+    /// An input changed, or the last pass could not write everything.
+    due: bool,
+}
+
+impl Controllers {
+    fn observe(&mut self, batch: Batch) {
+        for event in batch.events {
+            match event {
+                Event::Applied(ref object @ Object::Pod(ref pod)) => {
+                    let status = (object.uid().to_owned(), json!(pod.status));
+                    self.pods.insert(object.key(), status);
+                    self.due = true;
+                }
+                Event::Applied(_) => {}
+                Event::Deleted(key) => drop(self.pods.remove(&key)),
+            }
+        }
+    }
+
+    fn run(&mut self) -> Result<()> {
+        let _lock = assigned::lock(&self.state.manifests())?;
+        if let Ok(roots) = std::fs::read_to_string(self.state.root_certificates()) {
+            self.due |= roots != self.roots;
+            self.roots = roots;
+        }
+        self.due |= self.folder.scan()?;
+        if !self.due {
+            return Ok(());
+        }
+        let before = self.folder.objects();
+        let pods = self.pods.values().cloned();
+        let mut snapshot = Snapshot {
+            objects: before.clone(),
+            statuses: pods.chain(self.statuses.clone()).collect(),
+            problems: Vec::new(),
+            now: manifests::now(),
+            seed: rand::random(),
+        };
+        let is_gone = |name: &&String| !before.contains_key(&Key::new("Namespace", "", name));
+        let deleted: Vec<String> = self.namespaces.iter().filter(is_gone).cloned().collect();
+        reconcile(&mut snapshot, &deleted, self.state.cluster(), &self.roots);
+
+        let failures = self.store(&before, &snapshot);
+        self.namespaces = self
+            .folder
+            .objects()
+            .into_keys()
+            .filter(|key| key.kind == "Namespace")
+            .map(|key| key.name)
+            .collect();
+        self.store_statuses(&snapshot)?;
+        // What one controller wrote is the input of another.
+        self.due = !failures.is_empty() || snapshot.objects != before;
+        let problems = [snapshot.problems, failures].concat();
+        if problems != self.problems {
+            let name = self.state.cluster().file("controllers.json");
+            write_json(&self.state.root().join(name), &problems)?;
+            self.problems = problems;
+        }
+        Ok(())
+    }
+
+    /// Writes the difference, pods last. Returns what could not be written.
+    fn store(&mut self, before: &BTreeMap<Key, Value>, after: &Snapshot) -> Vec<String> {
+        let keys: BTreeSet<&Key> = before.keys().chain(after.objects.keys()).collect();
+        let (pods, others): (Vec<&Key>, Vec<&Key>) = keys.iter().partition(|key| key.kind == "Pod");
+        let mut failures = Vec::new();
+        for key in others.into_iter().chain(pods) {
+            let written = match after.objects.get(key) {
+                object if object == before.get(key) => continue,
+                Some(object) => self.folder.write(key, object),
+                None => self.folder.remove(key),
+            };
+            failures.extend(written.err().map(|error| format!("{key}: {error:#}")));
+        }
+        failures.extend(self.folder.scan().err().map(|error| format!("{error:#}")));
+        failures
+    }
+
+    fn store_statuses(&mut self, snapshot: &Snapshot) -> Result<()> {
+        let (mut statuses, mut keys) = (BTreeMap::new(), BTreeSet::new());
+        for kind in WITH_STATUS {
+            for (key, object) in snapshot.all(kind.as_str()) {
+                let Some(status @ Value::Object(fields)) = snapshot.statuses.get(uid(object))
+                else {
+                    continue;
+                };
+                let key = ObjectKey {
+                    kind,
+                    namespace: Some(key.namespace.clone()).filter(|name| !name.is_empty()),
+                    name: key.name.clone(),
+                };
+                if self.statuses.get(uid(object)) != Some(status) {
+                    let partial = Partial {
+                        status: fields.clone(),
+                        ..Partial::default()
+                    };
+                    self.writer.write(&key, uid(object), &partial)?;
+                }
+                statuses.insert(uid(object).to_owned(), status.clone());
+                keys.insert(key);
+            }
+        }
+        if self.statuses.keys().any(|uid| !statuses.contains_key(uid)) {
+            self.writer.retain(|key| keys.contains(key))?;
+        }
+        self.statuses = statuses;
+        Ok(())
+    }
+}

@@ -1,0 +1,78 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Runs the control plane's waypoint controller on a snapshot. Pure.
+//!
+//! A Gateway whose manifest has `status.addresses` is left alone: its author runs the waypoint.
+
+use cluster::{Kind, Object};
+use istiod_lite::waypoints::{self, PodSettings, Settings, Task};
+use serde_json::Value;
+
+use super::snapshot::{Key, NO_OWNER, Snapshot, text, uid};
+use crate::topology::{CONTROL_PLANE_PORT, Cluster, SYSTEM_NAMESPACE, TRUST_DOMAIN};
+
+/// The kinds that the controller reads.
+const READ: [Kind; 9] = [
+    Kind::Namespace,
+    Kind::ConfigMap,
+    Kind::GatewayClass,
+    Kind::Gateway,
+    Kind::Service,
+    Kind::Deployment,
+    Kind::HorizontalPodAutoscaler,
+    Kind::PodDisruptionBudget,
+    Kind::ServiceAccount,
+];
+
+pub(super) fn reconcile(snapshot: &mut Snapshot, cluster: Cluster) {
+    let settings = settings(cluster);
+    let objects: Vec<Object> = READ
+        .into_iter()
+        .flat_map(|kind| snapshot.all(kind.as_str()).map(move |(_, one)| (kind, one)))
+        .filter(|(kind, one)| *kind != Kind::Gateway || !one["status"]["addresses"][0].is_object())
+        .filter_map(|(kind, one)| {
+            let mut one = one.clone();
+            if let Some(status) = snapshot.statuses.get(uid(&one)) {
+                one["status"] = status.clone();
+            }
+            cluster::read_object(kind, &one.to_string()).ok()
+        })
+        .collect();
+    let now = snapshot.now.parse().unwrap_or_default();
+    for task in waypoints::tasks(&settings, &objects, now) {
+        match task {
+            Task::Make { body, .. } => {
+                let gateway = body.pointer("/metadata/ownerReferences/0/uid");
+                let owner = gateway
+                    .and_then(Value::as_str)
+                    .unwrap_or(NO_OWNER)
+                    .to_owned();
+                snapshot.make(body, &owner);
+            }
+            Task::Say { body, .. } => {
+                let uid = text(&body, "/metadata/uid").to_owned();
+                snapshot.statuses.insert(uid, body["status"].clone());
+            }
+            Task::Remove { object, .. } => {
+                let namespace = object.namespace.unwrap_or_default();
+                snapshot.delete(&Key::new(object.kind.as_str(), &namespace, &object.name));
+            }
+        }
+    }
+}
+
+fn settings(cluster: Cluster) -> Settings {
+    Settings {
+        pods: PodSettings {
+            image: "culvert/waypoint".to_owned(),
+            pull_policy: None,
+            pull_secrets: Vec::new(),
+            user: None,
+        },
+        cluster_id: cluster.id().to_owned(),
+        cluster_domain: TRUST_DOMAIN.to_owned(),
+        trust_domain: TRUST_DOMAIN.to_owned(),
+        control_plane: format!("{}:{CONTROL_PLANE_PORT}", cluster.control_plane_name()),
+        revisions: vec!["default".to_owned()],
+        root_namespace: SYSTEM_NAMESPACE.to_owned(),
+    }
+}

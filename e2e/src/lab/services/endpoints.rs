@@ -1,0 +1,300 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The ready endpoints of Services, as DNS records and as routes. Pure.
+//!
+//! A Service with a selector gets its endpoints from pods, and any other from its EndpointSlices.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use cluster::Object;
+use cluster::k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
+use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use cluster::kinds::{EndpointSlice, Pod};
+
+use crate::dns::cluster::{Record, Records};
+use crate::topology::TRUST_DOMAIN;
+
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
+
+/// The backends of each address of a Service, by IP protocol number. No set is empty.
+pub(super) type Routes = BTreeMap<(u8, SocketAddr), BTreeSet<SocketAddr>>;
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) records: Records,
+    pub(super) routes: Routes,
+}
+
+struct Endpoint {
+    addresses: Vec<IpAddr>,
+    hostname: Option<String>,
+    /// The target of each of the Service's ports, in their order.
+    ports: Vec<Option<u16>>,
+}
+
+impl Plan {
+    pub(super) fn of<'a>(objects: impl Iterator<Item = &'a Object>) -> Self {
+        let mut namespaces: BTreeMap<&str, Vec<&Object>> = BTreeMap::new();
+        for object in objects {
+            namespaces
+                .entry(object.namespace())
+                .or_default()
+                .push(object);
+        }
+        let mut plan = Self::default();
+        for (namespace, objects) in &namespaces {
+            for object in objects {
+                if let Object::Service(service) = object
+                    && let Some(spec) = &service.spec
+                {
+                    let host = format!("{}.{namespace}.svc.{TRUST_DOMAIN}.", object.name());
+                    plan.add(&host, spec, &endpoints(object.name(), spec, objects));
+                }
+            }
+        }
+        plan
+    }
+
+    fn add(&mut self, host: &str, spec: &ServiceSpec, endpoints: &[Endpoint]) {
+        if spec.type_.as_deref() == Some("ExternalName") {
+            return self.record(host, spec.external_name.clone().map(Record::Alias));
+        }
+        let given = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+        let own: BTreeSet<IpAddr> = given.filter_map(|ip| ip.parse().ok()).collect();
+        let is_headless = spec.cluster_ip.as_deref() == Some("None");
+        self.record(host, own.iter().copied().map(Record::Address));
+        for (index, port) in spec.ports.iter().flatten().enumerate() {
+            let Ok(number) = u16::try_from(port.port) else {
+                continue;
+            };
+            if !is_headless {
+                self.record_port(host, port, number, host);
+            }
+            let protocol = match port.protocol.as_deref() {
+                Some("UDP") => 17,
+                Some("SCTP") => 132,
+                _ => 6,
+            };
+            for endpoint in endpoints {
+                let Some(target) = endpoint.ports[index] else {
+                    continue;
+                };
+                for address in &endpoint.addresses {
+                    for vip in own.iter().filter(|vip| vip.is_ipv4() == address.is_ipv4()) {
+                        let backends = self.routes.entry((protocol, SocketAddr::new(*vip, number)));
+                        backends
+                            .or_default()
+                            .insert(SocketAddr::new(*address, target));
+                    }
+                }
+            }
+        }
+        for endpoint in endpoints.iter().filter(|_| is_headless) {
+            for address in endpoint
+                .addresses
+                .iter()
+                .filter(|ip| has_family(spec, **ip))
+            {
+                let dashed = || address.to_string().replace(['.', ':'], "-");
+                let name = format!(
+                    "{}.{host}",
+                    endpoint.hostname.clone().unwrap_or_else(dashed)
+                );
+                self.record(host, [Record::Address(*address)]);
+                self.record(&name, [Record::Address(*address)]);
+                for (port, target) in spec.ports.iter().flatten().zip(&endpoint.ports) {
+                    if let Some(target) = target {
+                        self.record_port(host, port, *target, &name);
+                    }
+                }
+            }
+        }
+    }
+
+    fn record(&mut self, name: &str, records: impl IntoIterator<Item = Record>) {
+        for record in records {
+            self.records
+                .entry(name.to_owned())
+                .or_default()
+                .insert(record);
+        }
+    }
+
+    /// The SRV record of a named port.
+    fn record_port(&mut self, host: &str, port: &ServicePort, number: u16, target: &str) {
+        if let Some(name) = &port.name {
+            let protocol = port.protocol.as_deref().unwrap_or("tcp").to_lowercase();
+            let record = Record::Port(number, target.to_owned());
+            self.record(&format!("_{name}._{protocol}.{host}"), [record]);
+        }
+    }
+}
+
+fn has_family(spec: &ServiceSpec, address: IpAddr) -> bool {
+    let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
+    let is_dual = spec
+        .ip_family_policy
+        .as_deref()
+        .is_some_and(|policy| policy.ends_with("DualStack"));
+    let listed = spec.ip_families.as_ref();
+    is_dual || listed.map_or(address.is_ipv4(), |all| all.iter().any(|one| one == family))
+}
+
+fn endpoints(service: &str, spec: &ServiceSpec, objects: &[&Object]) -> Vec<Endpoint> {
+    let selector = spec.selector.as_ref().filter(|labels| !labels.is_empty());
+    let mut found = Vec::new();
+    for object in objects {
+        let has = |name: &str, value: &str| object.labels().get(name).is_some_and(|is| is == value);
+        match (object, selector) {
+            (Object::Pod(pod), Some(wanted))
+                if wanted.iter().all(|(name, value)| has(name, value)) =>
+            {
+                found.extend(of_pod(service, spec, pod));
+            }
+            (Object::EndpointSlice(slice), None) if has(SERVICE_NAME, service) => {
+                found.extend(of_slice(spec, slice));
+            }
+            _ => {}
+        }
+    }
+    found
+}
+
+fn of_pod(service: &str, spec: &ServiceSpec, pod: &Pod) -> Option<Endpoint> {
+    let (own, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
+    let mut conditions = status.conditions.iter().flatten();
+    let is_ready = conditions.any(|one| one.type_ == "Ready" && one.status == "True")
+        && pod.metadata.deletion_timestamp.is_none();
+    if !is_ready && spec.publish_not_ready_addresses != Some(true) {
+        return None;
+    }
+    let target = |port: &ServicePort| {
+        let number = match &port.target_port {
+            Some(IntOrString::String(name)) => {
+                let mut declared = own
+                    .containers
+                    .iter()
+                    .flat_map(|one| one.ports.iter().flatten());
+                declared
+                    .find(|one| one.name.as_ref() == Some(name))?
+                    .container_port
+            }
+            Some(IntOrString::Int(number @ 1..)) => *number,
+            _ => port.port,
+        };
+        u16::try_from(number).ok()
+    };
+    let addresses = status.pod_ips.iter().flatten();
+    Some(Endpoint {
+        addresses: addresses.filter_map(|one| one.ip.parse().ok()).collect(),
+        hostname: own
+            .hostname
+            .clone()
+            .filter(|_| own.subdomain.as_deref() == Some(service)),
+        ports: spec.ports.iter().flatten().map(target).collect(),
+    })
+}
+
+fn of_slice(spec: &ServiceSpec, slice: &EndpointSlice) -> Vec<Endpoint> {
+    let target = |port: &ServicePort| {
+        let name = port.name.as_deref().unwrap_or_default();
+        let mut listed = slice.ports.iter().flatten();
+        let found = listed.find(|one| one.name.as_deref().unwrap_or_default() == name)?;
+        u16::try_from(found.port?).ok()
+    };
+    let ready = slice
+        .endpoints
+        .iter()
+        .filter(|endpoint| endpoint.conditions.as_ref().and_then(|all| all.ready) != Some(false));
+    ready
+        .map(|endpoint| Endpoint {
+            addresses: endpoint
+                .addresses
+                .iter()
+                .filter_map(|ip| ip.parse().ok())
+                .collect(),
+            hostname: endpoint.hostname.clone(),
+            ports: spec.ports.iter().flatten().map(target).collect(),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::Documents;
+
+    use super::*;
+
+    const BACKENDS: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: db-0, labels: {app: db}}
+spec: {hostname: db-0, subdomain: db, containers: [{name: db, ports: [{name: sql, containerPort: 5432}]}]}
+status: {podIPs: [{ip: 10.1.0.1}, {ip: 'fd00::1'}], conditions: [{type: Ready, status: 'True'}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: starting, labels: {app: db}}
+spec: {containers: [{name: db}]}
+status: {podIPs: [{ip: 10.1.0.2}]}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: db, labels: {kubernetes.io/service-name: db}}
+addressType: IPv4
+ports: [{port: 53}]
+endpoints: [{addresses: [10.2.0.1]}, {addresses: [10.2.0.2], conditions: {ready: false}}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: db}
+spec: ";
+
+    #[test]
+    fn a_service_gets_records_and_routes_for_its_ready_endpoints() {
+        for (spec, records, routes) in [
+            (
+                "{clusterIP: 10.96.0.1, selector: {app: db}, ports: [{name: a, port: 1, targetPort: sql}]}",
+                r#"{"_a._tcp.db": {Port(1, "db")}, "db": {Address(10.96.0.1)}}"#,
+                "{(6, 10.96.0.1:1): {10.1.0.1:5432}}",
+            ),
+            (
+                "{clusterIP: 'fd96::1', selector: {app: db}, ports: [{port: 1}]}",
+                r#"{"db": {Address(fd96::1)}}"#,
+                "{(6, [fd96::1]:1): {[fd00::1]:1}}",
+            ),
+            (
+                "{clusterIP: 10.96.0.1, ports: [{port: 1, protocol: UDP}]}",
+                r#"{"db": {Address(10.96.0.1)}}"#,
+                "{(17, 10.96.0.1:1): {10.2.0.1:53}}",
+            ),
+            (
+                "{clusterIP: None, selector: {app: db}, ports: [{name: a, port: 1, targetPort: 2}]}",
+                r#"{"_a._tcp.db": {Port(2, "db-0.db")}, "db-0.db": {Address(10.1.0.1)}, "db": {Address(10.1.0.1)}}"#,
+                "{}",
+            ),
+            (
+                "{clusterIP: None, selector: {app: db}, publishNotReadyAddresses: true}",
+                r#"{"10-1-0-2.db": {Address(10.1.0.2)}, "db-0.db": {Address(10.1.0.1)}, "db": {Address(10.1.0.1), Address(10.1.0.2)}}"#,
+                "{}",
+            ),
+            ("{clusterIP: None, selector: {app: other}}", "{}", "{}"),
+            (
+                "{type: ExternalName, externalName: db.example}",
+                r#"{"db": {Alias("db.example")}}"#,
+                "{}",
+            ),
+        ] {
+            let read = Documents::parse("test.yaml", format!("{BACKENDS}{spec}").as_bytes());
+            let objects: Vec<Object> = read
+                .objects
+                .iter()
+                .map(|one| one.object().0.unwrap())
+                .collect();
+            let plan = Plan::of(objects.iter());
+            let found = format!("{:?}", plan.records).replace(".default.svc.cluster.local.", "");
+            assert_eq!(found, records, "{spec}");
+            assert_eq!(format!("{:?}", plan.routes), routes, "{spec}");
+        }
+    }
+}

@@ -1,0 +1,247 @@
+// SPDX-License-Identifier: Apache-2.0
+//! kube-proxy's part on a node: an nftables table that sends pods' connections for a Service to a random backend.
+//!
+//! It is written by netlink in one batch, so the lab needs no `nft`. The numbers are those of
+//! linux/netfilter/nf_tables.h.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::os::fd::AsRawFd as _;
+
+use anyhow::{Context as _, Result};
+use nix::errno::Errno;
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
+    sockopt,
+};
+
+use super::endpoints::Routes;
+use crate::topology::{Node, POD_PREFIX};
+
+const TABLE: &str = "lab-services";
+const SERVICES: &str = "services";
+const HAIRPIN: &str = "hairpin";
+
+const BATCH_BEGIN: u16 = 0x10;
+const BATCH_END: u16 = 0x11;
+const NEW_TABLE: u16 = 0xa00;
+const NEW_CHAIN: u16 = 0xa03;
+const NEW_RULE: u16 = 0xa06;
+const DELETE_RULES: u16 = 0xa08;
+const PREROUTING: u32 = 0;
+const POSTROUTING: u32 = 4;
+const META_FAMILY: u32 = 15;
+const META_PROTOCOL: u32 = 16;
+const META_RANDOM: u32 = 24;
+const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
+const EQUAL: u32 = 0;
+const NOT_EQUAL: u32 = 1;
+const AT_MOST: u32 = 3;
+const SNAT: u32 = 0;
+const DNAT: u32 = 1;
+/// Registers.
+const FIRST: u32 = 1;
+const SECOND: u32 = 2;
+
+/// Replaces the rules of the network namespace that the calling thread is in.
+pub(super) fn install(node: Node, routes: &Routes) -> Result<()> {
+    let mut batch = [
+        message(BATCH_BEGIN, &[]),
+        message(NEW_TABLE, &[name(1, TABLE)]),
+        chain(SERVICES, PREROUTING, -100),
+        // After the node agent's own source translation.
+        chain(HAIRPIN, POSTROUTING, 110),
+        message(DELETE_RULES, &[name(1, TABLE)]),
+    ]
+    .concat();
+    for ((protocol, service), backends) in routes {
+        for (index, backend) in backends.iter().enumerate() {
+            // Each rule takes its share of what the earlier ones left.
+            let share = u32::MAX / (backends.len() - index) as u32;
+            let expressions = [
+                destination_is(service.ip()),
+                meta(META_PROTOCOL, EQUAL, &[*protocol]),
+                payload(TRANSPORT_HEADER, 2, EQUAL, &service.port().to_be_bytes()),
+                meta(META_RANDOM, AT_MOST, &share.to_be_bytes()),
+                translate(DNAT, backend.ip(), Some(backend.port())),
+            ];
+            batch.extend(rule(SERVICES, &expressions));
+        }
+    }
+    let backends: BTreeSet<IpAddr> = routes.values().flatten().map(|one| one.ip()).collect();
+    batch.extend(
+        backends
+            .into_iter()
+            .filter_map(|backend| hairpin(node, backend))
+            .flatten(),
+    );
+    batch.extend(message(BATCH_END, &[]));
+    commit(&batch).context("nftables")
+}
+
+/// Gives the gateway's address to the connections whose replies would not pass the node's rules: those of a pod to itself,
+/// and without br_netfilter all between two pods of the node.
+fn hairpin(node: Node, backend: IpAddr) -> Option<Vec<u8>> {
+    let (gateway, prefix, offset, tables): (IpAddr, _, _, _) = match backend {
+        IpAddr::V4(_) => (node.gateway().v4.into(), POD_PREFIX.v4, 12, "iptables"),
+        IpAddr::V6(_) => (node.gateway().v6.into(), POD_PREFIX.v6, 8, "ip6tables"),
+    };
+    let address = octets(backend);
+    let network = &address[..usize::from(prefix / 8)];
+    if !octets(gateway).starts_with(network) {
+        return None;
+    }
+    let filtered = std::fs::read(format!("/proc/sys/net/bridge/bridge-nf-call-{tables}"));
+    let sources = if filtered.is_ok_and(|on| on.starts_with(b"1")) {
+        &address
+    } else {
+        network
+    };
+    let expressions = [
+        destination_is(backend),
+        payload(NETWORK_HEADER, offset, EQUAL, sources),
+        payload(NETWORK_HEADER, offset, NOT_EQUAL, &octets(gateway)),
+        translate(SNAT, gateway, None),
+    ];
+    Some(rule(HAIRPIN, &expressions))
+}
+
+fn commit(batch: &[u8]) -> nix::Result<()> {
+    let netlink = socket(
+        AddressFamily::Netlink,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::NetlinkNetFilter,
+    )?;
+    // A user namespace may only go up to net.core.wmem_max.
+    setsockopt(&netlink, sockopt::SndBufForce, &batch.len())
+        .or_else(|_| setsockopt(&netlink, sockopt::SndBuf, &batch.len()))?;
+    send(netlink.as_raw_fd(), batch, MsgFlags::empty())?;
+    // The kernel has processed the batch by now, and answers only with errors: a header, then the negated number.
+    let mut reply = [0; 20];
+    match recv(netlink.as_raw_fd(), &mut reply, MsgFlags::MSG_DONTWAIT) {
+        Err(Errno::EAGAIN) => Ok(()),
+        Err(error) => Err(error),
+        Ok(_) => {
+            let [.., a, b, c, d] = reply;
+            Err(Errno::from_raw(-i32::from_ne_bytes([a, b, c, d])))
+        }
+    }
+}
+
+fn chain(chain: &str, hook: u32, priority: i32) -> Vec<u8> {
+    let hook = nested(4, &[number(1, hook), attribute(2, &priority.to_be_bytes())]);
+    message(
+        NEW_CHAIN,
+        &[name(1, TABLE), name(3, chain), hook, name(7, "nat")],
+    )
+}
+
+fn rule(chain: &str, expressions: &[Vec<u8>]) -> Vec<u8> {
+    message(
+        NEW_RULE,
+        &[name(1, TABLE), name(2, chain), nested(4, expressions)],
+    )
+}
+
+fn destination_is(address: IpAddr) -> Vec<u8> {
+    let offset = if address.is_ipv4() { 16 } else { 24 };
+    let destination = payload(NETWORK_HEADER, offset, EQUAL, &octets(address));
+    [meta(META_FAMILY, EQUAL, &[family(address)]), destination].concat()
+}
+
+fn meta(key: u32, operator: u32, value: &[u8]) -> Vec<u8> {
+    let load = expression("meta", &[number(1, FIRST), number(2, key)]);
+    [load, compare(operator, value)].concat()
+}
+
+fn payload(header: u32, offset: u32, operator: u32, value: &[u8]) -> Vec<u8> {
+    let place = [
+        number(1, FIRST),
+        number(2, header),
+        number(3, offset),
+        number(4, value.len() as u32),
+    ];
+    [expression("payload", &place), compare(operator, value)].concat()
+}
+
+fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
+    let value = nested(3, &[attribute(1, value)]);
+    expression("cmp", &[number(1, FIRST), number(2, operator), value])
+}
+
+fn translate(kind: u32, address: IpAddr, port: Option<u16>) -> Vec<u8> {
+    let load = |register, value: &[u8]| {
+        expression(
+            "immediate",
+            &[number(1, register), nested(2, &[attribute(1, value)])],
+        )
+    };
+    let mut loads = load(FIRST, &octets(address));
+    let mut fields = vec![
+        number(1, kind),
+        number(2, family(address).into()),
+        number(3, FIRST),
+    ];
+    if let Some(port) = port {
+        loads.extend(load(SECOND, &port.to_be_bytes()));
+        fields.push(number(5, SECOND));
+    }
+    [loads, expression("nat", &fields)].concat()
+}
+
+fn expression(kind: &str, fields: &[Vec<u8>]) -> Vec<u8> {
+    nested(1, &[name(1, kind), nested(2, fields)])
+}
+
+fn message(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+    // The flags, and a header with the subsystem nftables or the family inet.
+    let (flags, header): (u16, _) = match kind {
+        BATCH_BEGIN | BATCH_END => (0x001, [0, 0, 0, 10]),
+        DELETE_RULES => (0x001, [1, 0, 0, 0]),
+        NEW_RULE => (0xc01, [1, 0, 0, 0]),
+        _ => (0x401, [1, 0, 0, 0]),
+    };
+    let body = attributes.concat();
+    let length = (20 + body.len() as u32).to_ne_bytes();
+    [
+        &length[..],
+        &kind.to_ne_bytes(),
+        &flags.to_ne_bytes(),
+        &[0; 8],
+        &header,
+        &body,
+    ]
+    .concat()
+}
+
+fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let length = (4 + value.len() as u16).to_ne_bytes();
+    let mut bytes = [&length, &kind.to_ne_bytes(), value].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
+
+fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+    attribute(kind | 0x8000, &attributes.concat())
+}
+
+fn number(kind: u16, value: u32) -> Vec<u8> {
+    attribute(kind, &value.to_be_bytes())
+}
+
+fn name(kind: u16, text: &str) -> Vec<u8> {
+    attribute(kind, &[text.as_bytes(), &[0]].concat())
+}
+
+fn family(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 2 } else { 10 }
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
