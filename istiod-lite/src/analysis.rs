@@ -75,10 +75,12 @@ pub fn findings(manifests: &[Document], installation: Installation) -> Vec<Locat
 /// A manifest's object, and the mistakes that reading it shows.
 fn read(document: &Document) -> (Option<Object>, Vec<Problem>) {
     let (object, mut problems) = document.object();
+    let mut kinds = Kind::ALL.iter().filter(|kind| kind.is_istio());
     let group = document.group();
+    let is_mesh_group = group == Kind::Gateway.group() || kinds.any(|kind| kind.group() == group);
     let least = match document.text("/metadata/resourceVersion") {
         // An unknown kind in one of the mesh's groups is misspelt.
-        "" if group.ends_with(".istio.io") || group == Kind::Gateway.group() => Severity::Info,
+        "" if is_mesh_group => Severity::Info,
         "" => Severity::Warning,
         // Unknown fields of an object that an API server has stored are fields of a later version.
         _ => Severity::Error,
