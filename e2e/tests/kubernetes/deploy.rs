@@ -157,6 +157,60 @@ async fn definitions_take_what_istio_documents_and_refuse_what_is_misshapen() ->
 }
 
 #[tokio::test]
+async fn a_kind_that_is_only_reported_needs_neither_its_definition_nor_the_right_to_list_it()
+-> Result<()> {
+    let mut objects = deploy::objects()?;
+    for rules in objects
+        .iter_mut()
+        .filter_map(|one| one.get_mut("rules")?.as_array_mut())
+    {
+        rules.retain(|rule| rule["resources"] != json!(["networkpolicies"]));
+    }
+    let cluster = prepared(&objects).await?;
+    for object in &objects {
+        match defined(object) {
+            Some(_) => cluster.define_as(object).await?,
+            None => cluster.put(object).await?,
+        }
+    }
+    cluster.define(Kind::Sidecar).await?;
+    let istiod = running("istio-system", "istiod-0", "istiod", "node-a", "10.0.0.9");
+    let sidecar = json!({
+        "apiVersion": "networking.istio.io/v1", "kind": "Sidecar",
+        "metadata": {"namespace": "istio-system", "name": "all"}, "spec": {"egress": []},
+    });
+    for object in [&ztunnel(), &istiod] {
+        cluster.put(object).await?;
+    }
+    let client = Connection::kubeconfig(&cluster.kubeconfig())
+        .await?
+        .client()?;
+    let path = "/apis/networking.istio.io/v1/namespaces/istio-system/sidecars/all";
+    client.apply(path, "test", &sidecar).await?;
+    let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
+    let programs = binaries::build_only(&["istiod-lite"], &Environment::of_process(), e2e)?;
+    let source = Source::Kubernetes {
+        kubeconfig: &cluster.kubeconfig_of(&istiod).await?,
+        token: cluster.token(&ztunnel(), AUDIENCE).await?,
+    };
+    let plane = ControlPlane::start(&programs, cluster.folder(), source).await?;
+    let ground = Ground { plane, cluster };
+    ground
+        .served("Kubernetes//Pod/istio-system/istiod-0", true)
+        .await?;
+    let is_reported = |page: &Value| {
+        let is_unchecked = |text: &str| text.starts_with("NetworkPolicy: can't be watched");
+        let source = page["source"].as_array().map_or(&[][..], Vec::as_slice);
+        page["objects"]["Sidecar istio-system/all"].is_array()
+            && matches!(source, [one] if one.as_str().is_some_and(is_unchecked))
+    };
+    ground
+        .eventually("/debug/problems", is_reported)
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
 async fn the_control_plane_does_all_of_its_work_with_the_rights_of_its_account() -> Result<()> {
     let objects = deploy::objects()?;
     let cluster = prepared(&objects).await?;
