@@ -298,7 +298,8 @@ fn what_ztunnels_believe_is_listed_checked_and_explained() -> Result<()> {
             "PROTOCOL"
         ]
     );
-    let address = lab.v4("shop/client", 1)?.ip().to_string();
+    let (v4, v6) = (lab.v4("shop/client", 1)?, lab.v6("shop/client", 1)?);
+    let address = format!("{},{}", v4.ip(), v6.ip());
     ensure!(
         rows.contains(&vec!["shop", "client", &address, "node-a", "None", "HBONE"]),
         "{workloads}"
