@@ -143,7 +143,7 @@ fn bookinfo_behaves_as_the_ambient_guide_says() -> Result<()> {
             let answer = curl(from, method)?;
             ensure!(
                 answer.0 == Some(0) && answer.1.starts_with("RBAC: access denied"),
-                "{answer:?}"
+                "{method} from {from}: {answer:?}"
             );
             Ok(())
         })?;

@@ -81,9 +81,12 @@ spec: {{ports: [{{name: http, port: 80}}]}}"
     )?;
     Node::ALL.into_iter().try_for_each(|node| {
         lab().wait_for_config(node, "the marker", |dump| {
+            let mut services = dump["services"].as_array().into_iter().flatten();
+            let marker =
+                services.find(|one| one["name"] == "marker" && one["namespace"] == namespace);
             ensure!(
-                dump["services"].to_string().contains(&host),
-                "it is unknown"
+                marker.is_some_and(|one| one["waypoint"].is_object()),
+                "it is {marker:?}"
             );
             Ok(())
         })
