@@ -132,6 +132,10 @@ impl Delete {
                         }
                         exists
                     }
+                    // `apply` has skipped it too.
+                    Store::Server(_) if self.kind.is_none() && key.kind.is_unsupported() => {
+                        continue;
+                    }
                     Store::Server(admin) => served::delete(admin, key).await?,
                 };
                 if existed {

@@ -302,7 +302,7 @@ pub enum End<'a> {
 }
 
 /// Kinds that nobody follows, and that are put into clusters all the same.
-const OTHERS: [(&str, &str, Scope); 13] = [
+const OTHERS: [(&str, &str, Scope); 14] = [
     ("ClusterRole", "clusterroles", Scope::Cluster),
     ("ClusterRoleBinding", "clusterrolebindings", Scope::Cluster),
     (
@@ -318,6 +318,7 @@ const OTHERS: [(&str, &str, Scope); 13] = [
     ("Role", "roles", Scope::Namespace),
     ("RoleBinding", "rolebindings", Scope::Namespace),
     ("Secret", "secrets", Scope::Namespace),
+    ("StatefulSet", "statefulsets", Scope::Namespace),
     (
         "ValidatingAdmissionPolicy",
         "validatingadmissionpolicies",

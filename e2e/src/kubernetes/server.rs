@@ -79,7 +79,8 @@ impl Drop for Process {
 pub const API_SERVER: &str = "kube-apiserver";
 const CONTROLLER_MANAGER: &str = "kube-controller-manager";
 const CONTROLLERS: &str = "namespace-controller,serviceaccount-controller,root-ca-certificate-publisher-controller,\
-    endpointslice-controller,deployment-controller,replicaset-controller,garbage-collector-controller";
+    endpointslice-controller,deployment-controller,replicaset-controller,statefulset-controller,daemonset-controller,\
+    garbage-collector-controller";
 
 impl Server {
     /// Starts both; the API server may not be ready yet.

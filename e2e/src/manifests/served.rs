@@ -31,6 +31,13 @@ pub async fn apply(admin: &Admin, input: &Input) -> Result<Vec<Applied>> {
         }
         let before = version(admin.find(&document).await?);
         let after = version(Some(admin.apply(&document).await?));
+        if key.kind == Kind::Node.into() && before.is_none() && document["spec"]["taints"].is_null()
+        {
+            // The server taints a new node as not ready, and no controller of the lab would lift that.
+            admin
+                .merge(&document, &json!({"spec": {"taints": null}}))
+                .await?;
+        }
         let outcome = match before {
             None => Outcome::Created,
             before if before == after => Outcome::Unchanged,
