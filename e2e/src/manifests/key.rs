@@ -201,7 +201,7 @@ impl From<&ObjectKey> for Key {
     }
 }
 
-impl From<&Key> for Key {
+impl From<&Self> for Key {
     fn from(key: &Self) -> Self {
         key.clone()
     }

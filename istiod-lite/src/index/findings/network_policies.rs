@@ -17,11 +17,12 @@ use crate::{
     wellknown,
 };
 
+type Policies<'i> = Vec<(&'i NamespacedName, &'i NetworkPolicy)>;
+
 impl Index {
     pub(super) fn check_network_policies(&self, findings: &mut Findings) {
         // Policies add up, so a pod is judged by all that select it.
-        let mut by_pod: BTreeMap<_, (&Inhabitants, &Pod, Vec<(&NamespacedName, &NetworkPolicy)>)> =
-            BTreeMap::new();
+        let mut by_pod: BTreeMap<_, (&Inhabitants, &Pod, Policies<'_>)> = BTreeMap::new();
         for (name, policy) in &self.world.network_policies {
             let Some(here) = self.world.inhabitants(&name.namespace) else {
                 continue;
