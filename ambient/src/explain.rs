@@ -170,11 +170,25 @@ pub(crate) fn table(answer: &Value) -> String {
     for note in items(answer, "notes") {
         line("note", text(note));
     }
-    line(
-        "result",
-        format!("{}: {}", word(answer), text(&answer["why"])),
-    );
     lines
+}
+
+/// The last line. A waypoint that refuses the request decides; `unchecked` is what nobody was asked about.
+pub(crate) fn result(connection: &Value, requests: &[Value], unchecked: Option<&str>) -> String {
+    let verdict = match allowed(connection) {
+        true => requests
+            .iter()
+            .find(|one| !allowed(one))
+            .unwrap_or(connection),
+        false => connection,
+    };
+    let unchecked = unchecked.filter(|_| allowed(verdict));
+    let unchecked = unchecked.map(|what| format!("; not checked: {what}"));
+    let (word, why) = (word(verdict), text(&verdict["why"]));
+    format!(
+        "result       {word}: {why}{}\n",
+        unchecked.unwrap_or_default()
+    )
 }
 
 fn word(verdict: &Value) -> &'static str {
@@ -296,7 +310,7 @@ mod tests {
 
     #[test]
     fn each_leg_is_told_and_what_decides() {
-        let lines = table(&answer(true));
+        let lines = table(&answer(true)) + &result(&answer(true), &[], None);
         assert_eq!(
             lines,
             "source       shop/web on a, in the mesh
@@ -308,6 +322,20 @@ hop 1        hbone to endpoint shop/db-1, in the mesh at 10.0.0.2:15008
   looked at  shop/no
 result       NOT ALLOWED: denied by policy shop/no rule[0]
 "
+        );
+    }
+
+    #[test]
+    fn the_result_includes_the_waypoints_verdict_or_says_that_it_is_missing() {
+        let verdict = |allowed, why| json!({"allowed": allowed, "why": why});
+        let (open, denied) = (verdict(true, "open"), verdict(false, "denied"));
+        assert_eq!(
+            result(&open, &[open.clone(), denied], None),
+            "result       NOT ALLOWED: denied\n"
+        );
+        assert_eq!(
+            result(&open, &[], Some("L7")),
+            "result       allowed: open; not checked: L7\n"
         );
     }
 

@@ -226,9 +226,12 @@ fn explained(
         is_allowed &= explain::allowed(&told);
         requests.push(told);
     }
+    let is_unchecked = question.is_some() && waypoints.is_empty();
+    let unchecked = is_unchecked.then_some("the waypoint's routes and policies");
+    let result = explain::result(&answer, &requests, unchecked);
     if !requests.is_empty() {
         answer["requests"] = requests.into();
-    } else if question.is_some() && waypoints.is_empty() {
+    } else if is_unchecked {
         text += "note         --waypoint NAMESPACE/NAME asks the waypoint about a request\n";
     }
     if tried.has_istiod(&asked.ztunnels) {
@@ -246,7 +249,7 @@ fn explained(
         }
     }
     let text = match asked.output {
-        Output::Table => text,
+        Output::Table => text + &result,
         Output::Json => json(&answer),
     };
     Ok(match is_allowed {

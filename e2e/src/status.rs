@@ -19,7 +19,7 @@ use self::workloads::WorkloadStatus;
 use crate::handle::Access;
 use crate::lab::{control_plane, in_force};
 use crate::manifests;
-use crate::state::{PodRecord, read_json};
+use crate::state::{Phase, PodRecord, read_json};
 use crate::topology::{Node, TRUST_DOMAIN};
 
 /// The `imageID` of a container in whose place the lab's stand-in server runs.
@@ -154,6 +154,15 @@ pub async fn gather(access: &Access) -> Result<Status> {
             address: node.uplink().v4.to_string(),
             pods,
         });
+    }
+    for record in records
+        .iter()
+        .filter(|record| record.phase == Phase::Pending)
+    {
+        let message = record.message.iter();
+        status
+            .problems
+            .extend(message.map(|message| format!("Pod {}: {message}", record.pod)));
     }
     for record in records.iter().filter(|record| record.host_network) {
         status.daemons.push(daemon(record));

@@ -37,6 +37,10 @@ spec: {parentRefs: [{name: of-another-controller}], rules: [{backendRefs: [{name
 ---
 {apiVersion: v1, kind: Pod, metadata: {name: app, labels: {app: all, version: v1}}}
 ---
+{apiVersion: v1, kind: Pod, metadata: {name: declares, labels: {app: declares}}, spec: {serviceAccountName: web, containers: [{name: a, ports: [{containerPort: 8000}]}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: two}, spec: {selector: {app: declares}, ports: [{name: a, port: 8000}, {name: b, port: 9000}]}}
+---
 apiVersion: v1
 kind: Service
 metadata: {name: cart, labels: {istio.io/use-waypoint: waypoint}}
@@ -59,7 +63,8 @@ spec: {hosts: [cart], http: [{route: [{destination: {host: stock, subset: v1}}]}
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: app}
-spec: {selector: {matchLabels: {app: all}}, rules: [{from: [{source: {namespaces: [shop]}}]}]}
+spec: {selector: {matchLabels: {app: all}}, rules: [{from: [{source: {principals: [
+  cluster.local/ns/shop/sa/web, 'cluster.local/ns/shop/sa/w*', cluster.local/ns/elsewhere/sa/a, other.example/ns/shop/sa/a]}}]}]}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -103,6 +108,10 @@ const MISTAKES: &[(&str, &str, &str, &str)] = &[
     ("security.istio.io/v1 PeerAuthentication", "", "selector: {matchLabels: {app: typo}}", "no pod has the labels"),
     ("v1 Service", "", "selector: {app: typo}", "no pod has the labels"),
     ("networking.k8s.io/v1 NetworkPolicy", "", "podSelector: {matchExpressions: [{key: app, operator: DoesNotExist}]}, ingress: [{ports: [{port: 80}, {port: 15008, protocol: UDP}]}]", "does not allow TCP port 15008"),
+    ("v1 Service", "", "selector: {app: declares}, ports: [{port: 80, targetPort: 8080}]", "declares port 8080, only 8000"),
+    ("v1 Service", "", "selector: {app: all}, ports: [{port: 80, targetPort: http}]", "has a port named \"http\""),
+    (POLICY, "", "rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/webb]}}]}]", "service account shop/webb"),
+    (POLICY, "", "targetRefs: [{group: '', kind: Service, name: cart}], rules: [{from: [{source: {serviceAccounts: [webb]}}]}]", "service account shop/webb"),
     (GATEWAY, "", "gatewayClassName: istio, listeners: [{name: a, port: 80, protocol: HTTP}]", "is not served"),
     (GATEWAY, "", "gatewayClassName: waypoint, listeners: [{name: a, port: 15008, protocol: HBONE}]", "no GatewayClass"),
     ("networking.istio.io/v1alpha3 EnvoyFilter", "", "configPatches: []", "not Envoy"),

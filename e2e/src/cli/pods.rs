@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use cluster::Documents;
 
@@ -120,6 +120,11 @@ impl Exec {
         let netns = pod
             .as_ref()
             .map_or_else(|| state.netns(&place), |pod| pod.netns.clone());
+        if netns.as_os_str().is_empty() {
+            let reason = pod.and_then(|pod| pod.message);
+            let reason = reason.as_deref().unwrap_or("it is starting");
+            bail!("{} is not running yet: {reason}", self.target.name);
+        }
         let resolv_conf = pod.as_ref().map(|pod| state.resolv_conf_of(&pod.pod));
         let view = pod.as_ref().and_then(|pod| View::find(&state, pod, None));
         let record = namespaces::join_lab(&state, Joining::FilesAndProcesses)?;

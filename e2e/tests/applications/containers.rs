@@ -81,6 +81,12 @@ fn a_command_runs_from_the_host_with_its_environment_and_mounts() -> Result<()> 
     };
     lab.apply(COMMAND)?;
     reaches(Phase::Pending, "there is no ConfigMap outside/command")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let problems = runtime.block_on(e2e::status::gather(lab))?.problems;
+    let is_listed = |one: &String| one.starts_with("Pod outside/") && one.contains("no ConfigMap");
+    assert!(problems.iter().any(is_listed), "{problems:?}");
     lab.apply(SOURCES)?;
     reaches(Phase::Succeeded, "")?;
     let expected =

@@ -65,8 +65,10 @@ pub(super) fn deploy(manifest: &Document) -> Vec<Deployed<'_>> {
                 manifest.namespace()
             );
             object["status"] = json!({"addresses": [{"type": "Hostname", "value": host}]});
-            let template =
-                json!({"metadata": {"labels": {wellknown::GATEWAY_NAME: manifest.name()}}});
+            let template = json!({
+                "metadata": {"labels": {wellknown::GATEWAY_NAME: manifest.name()}},
+                "spec": {"serviceAccountName": manifest.name()},
+            });
             Some(deployed(pod(manifest, template), None))
         }
         _ => None,

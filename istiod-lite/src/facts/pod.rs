@@ -33,8 +33,8 @@ pub struct Pod {
     pub tunnel: Tunnel,
     /// Whether it takes what went around its waypoint, where it says so.
     pub bypass: Option<Bypass>,
-    /// Its named TCP ports.
-    pub named_ports: Arc<[(String, u16)]>,
+    /// The TCP ports that it declares. One without a name has an empty one.
+    pub ports: Arc<[(String, u16)]>,
     /// The name of what it is a replica of.
     pub workload_name: Arc<str>,
 }
@@ -42,7 +42,10 @@ pub struct Pod {
 impl Pod {
     /// Its TCP port of a name.
     pub fn port(&self, name: &str) -> Option<u16> {
-        let named = self.named_ports.iter().find(|(known, _)| known == name);
+        let named = self
+            .ports
+            .iter()
+            .find(|(known, _)| known == name && !name.is_empty());
         named.map(|(_, number)| *number)
     }
 }
@@ -138,7 +141,7 @@ pub fn read(pod: &core::Pod) -> Read<Pod> {
         },
         tunnel,
         bypass: Bypass::read(meta),
-        named_ports: spec.map(named_ports).unwrap_or_default().into(),
+        ports: spec.map(declared_ports).unwrap_or_default().into(),
         workload_name: workload_name(pod, &labels).into(),
         labels: Arc::new(labels),
     };
@@ -197,7 +200,7 @@ pub(super) fn tunnel(labels: &Labels, meta: &ObjectMeta) -> Tunnel {
 
 /// Named TCP ports of the containers that run beside each other: ordinary ones
 /// and init containers that never end.
-fn named_ports(spec: &core::PodSpec) -> Vec<(String, u16)> {
+fn declared_ports(spec: &core::PodSpec) -> Vec<(String, u16)> {
     let sidecars = spec
         .init_containers
         .iter()
@@ -214,11 +217,12 @@ fn named_ports(spec: &core::PodSpec) -> Vec<(String, u16)> {
             .protocol
             .as_deref()
             .is_none_or(|protocol| protocol == "TCP");
-        let (Some(name), Ok(number)) = (&port.name, u16::try_from(port.container_port)) else {
+        let Ok(number) = u16::try_from(port.container_port) else {
             continue;
         };
-        if tcp && !ports.iter().any(|(known, _)| known == name) {
-            ports.push((name.clone(), number));
+        let name = port.name.clone().unwrap_or_default();
+        if tcp && (name.is_empty() || !ports.iter().any(|(known, _)| *known == name)) {
+            ports.push((name, number));
         }
     }
     ports
@@ -380,7 +384,7 @@ mod tests {
         })))
         .facts;
         assert_eq!(
-            *facts.named_ports,
+            *facts.ports,
             [("web".to_owned(), 8080), ("side".to_owned(), 9000)]
         );
     }

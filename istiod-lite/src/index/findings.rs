@@ -5,6 +5,7 @@
 //! request, in one pass over the facts, and nothing that proxies are sent depends on it.
 
 mod network_policies;
+mod references;
 mod selectors;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -69,6 +70,7 @@ impl Index {
         for (namespace, here) in &self.world.namespaces {
             self.check_waypoint_labels(namespace, here, &mut findings);
             self.check_selectors(namespace, here, &mut findings);
+            references::check_target_ports(namespace, here, &mut findings);
             for (name, gateway) in &here.gateways {
                 if let Some(reason) = self.unserved_class(gateway) {
                     let name = NamespacedName::new(namespace.clone(), name.clone());
@@ -77,6 +79,7 @@ impl Index {
                 }
             }
         }
+        self.check_service_accounts(&mut findings);
         self.check_tls_policies(&mut findings);
         self.check_network_policies(&mut findings);
         findings

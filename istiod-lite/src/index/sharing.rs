@@ -31,7 +31,7 @@ impl Sharing {
             labels: self.labels.share(pod.labels),
             node: self.texts.share(pod.node),
             service_account: self.texts.share(pod.service_account),
-            named_ports: self.ports.share(pod.named_ports),
+            ports: self.ports.share(pod.ports),
             workload_name: self.texts.share(pod.workload_name),
             ..pod
         }

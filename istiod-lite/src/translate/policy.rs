@@ -14,6 +14,7 @@
 //! as it does at a sidecar for traffic that isn't HTTP; the condition on the policy
 //! says so. A key that concerns the whole policy is handled by [`fail_closed`].
 
+mod accounts;
 mod fail_closed;
 mod matching;
 mod remarks;
@@ -24,6 +25,7 @@ mod waypoint;
 use cluster::kinds;
 use proto::{security as wire, waypoint as wp};
 
+pub use self::accounts::NamedAccount;
 use self::matching::Entry;
 pub use self::targets::{Target, TargetKey};
 pub(in crate::translate) use self::targets::{
@@ -52,6 +54,8 @@ pub struct Policy {
     pub stricter: Option<String>,
     /// Why another policy is enforced in its place.
     pub invalid: Option<String>,
+    /// The service accounts that its sources name in full.
+    pub accounts: Vec<NamedAccount>,
 }
 
 /// How far ztunnel enforces a policy.
@@ -156,6 +160,7 @@ fn translate_intact(
             for_waypoints: Some(message),
             stricter,
             invalid: None,
+            accounts: accounts::of(spec, namespace),
         };
         return Read { facts, problems };
     }
@@ -170,6 +175,7 @@ fn translate_intact(
             for_waypoints: None,
             stricter: None,
             invalid: None,
+            accounts: accounts::of(spec, namespace),
         };
         return Read { facts, problems };
     }
@@ -203,6 +209,7 @@ fn translate_intact(
             for_waypoints: None,
             stricter: None,
             invalid: None,
+            accounts: accounts::of(spec, namespace),
         },
         problems,
     }
