@@ -218,7 +218,8 @@ fn a_pod_that_terminates_tunnels_itself_is_not_captured() {
             .lines()
             .find(|line| line.contains(&format!(" {pod} ")))
             .unwrap();
-        assert!(line.contains("not captured"), "{line}");
+        let redirection = line.split_whitespace().nth(3);
+        assert_eq!(redirection, Some("none"), "{line}");
     }
 }
 

@@ -92,7 +92,9 @@ fn rejections(turn: &Turn, node: Node, reporter: &str) -> f64 {
 
 fn is_revoked(entry: &Entry) -> bool {
     let error = entry.error().unwrap_or_default();
-    error.starts_with("peer's certificate with serial ") && error.contains(" was revoked by ")
+    error.starts_with(
+        "connection closed: peer certificate revoked by CRL: peer's certificate with serial ",
+    ) && error.contains(" was revoked by ")
 }
 
 fn flagged(turn: &Turn, node: Node, reporter: &str) -> f64 {
