@@ -100,5 +100,29 @@ pub fn of(object: &Object) -> Vec<Problem> {
         let reason = format!("{mode:?} is neither ambient nor none, and has no effect");
         found.push(Problem::new(label_field(wellknown::DATAPLANE_MODE), reason));
     }
+    found.extend(parents_without_group(object));
     found
+}
+
+/// The group of a route's parent defaults to the Gateway API's, which has no Service or ServiceEntry.
+fn parents_without_group(object: &Object) -> impl Iterator<Item = Problem> {
+    let parents = match object {
+        Object::HTTPRoute(route) => &route.spec.parent_refs[..],
+        Object::GRPCRoute(route) => &route.spec.parent_refs,
+        Object::TCPRoute(route) => &route.spec.parent_refs,
+        Object::TLSRoute(route) => &route.spec.parent_refs,
+        _ => &[],
+    };
+    parents.iter().enumerate().filter_map(|(index, parent)| {
+        let mut kinds = [Kind::Service, Kind::ServiceEntry].into_iter();
+        let kind = kinds.find(|kind| parent.kind.as_deref() == Some(kind.as_str()))?;
+        let group = parent.group.as_deref();
+        let is_default =
+            group.is_none_or(|group| group == Kind::Gateway.group() || group == "core");
+        let reason = format!(
+            "must be {:?} for a {kind}; this parent is ignored",
+            kind.group()
+        );
+        is_default.then(|| Problem::new(format!("spec.parentRefs[{index}].group"), reason))
+    })
 }
