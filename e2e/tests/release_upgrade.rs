@@ -27,7 +27,7 @@ use e2e::trial::{Course, Trial};
 use e2e::waypoints::Waypoint;
 use e2e::{binaries, deploy};
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const E2E: &str = env!("CARGO_BIN_EXE_e2e");
@@ -419,13 +419,20 @@ spec:
     }
 }
 
-/// A node agent that stops and finds no DaemonSet uninstalls itself. The lab runs no DaemonSet controller, so no pods appear.
+/// A node agent that stops and finds no DaemonSet uninstalls itself. This one selects every node, but its controller neither
+/// adopts the lab's agents nor starts pods: it has other labels, and an account that does not exist.
 fn create_agent_daemon_set(lab: &Access) -> Result<()> {
     let daemon_set = deploy::objects()?.into_iter().find(|object| {
         object["kind"] == "DaemonSet" && object["metadata"]["name"] == "istio-cni-node"
     });
+    let mut daemon_set = daemon_set.context("the node agent's DaemonSet")?;
+    let (spec, labels) = (&mut daemon_set["spec"], json!({"app": "placeholder"}));
+    spec["selector"]["matchLabels"] = labels.clone();
+    spec["template"]["metadata"]["labels"] = labels;
+    spec["template"]["spec"]["nodeSelector"] = Value::Null;
+    spec["template"]["spec"]["serviceAccountName"] = json!("absent");
     let file = lab.state().root().join("daemon-set.json");
-    write_json(&file, &daemon_set.context("the node agent's DaemonSet")?)?;
+    write_json(&file, &daemon_set)?;
     let mut kubectl = lab.command(&["exec", "node-a", "--"]);
     kubectl.arg(Client::Kubectl.path()?).arg("create");
     kubectl.arg("--kubeconfig").arg(lab.state().kubeconfig());
