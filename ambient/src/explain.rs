@@ -173,7 +173,7 @@ pub(crate) fn table(answer: &Value) -> String {
     lines
 }
 
-/// The last line. A waypoint that refuses the request decides; `unchecked` is what nobody was asked about.
+/// The last line. A waypoint that refuses the request decides; `unchecked` names what was not evaluated.
 pub(crate) fn result(connection: &Value, requests: &[Value], unchecked: Option<&str>) -> String {
     let verdict = match allowed(connection) {
         true => requests

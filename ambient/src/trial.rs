@@ -109,7 +109,7 @@ fn is_unanswered(result: &Value) -> bool {
 /// Asks the control plane, then all proxies that would enforce the policy.
 fn try_out(policy: &Document, tried: &Tried, ztunnels: &Ztunnels) -> Result<Value, admin::Error> {
     let written = policy.value.to_string();
-    let mut told = tried.ask_istiod(ztunnels, Question::Post("/debug/policy", &written))?;
+    let mut report = tried.ask_istiod(ztunnels, Question::Post("/debug/policy", &written))?;
     let mut answers = Vec::new();
     let mut answered = |proxy: String, said: Result<Value, admin::Error>| {
         answers.push(match said {
@@ -117,13 +117,13 @@ fn try_out(policy: &Document, tried: &Tried, ztunnels: &Ztunnels) -> Result<Valu
             Err(error) => json!({"proxy": proxy, "error": error.to_string()}),
         });
     };
-    if let Some(body) = told.get("ztunnel").filter(|body| !body.is_null()) {
+    if let Some(body) = report.get("ztunnel").filter(|body| !body.is_null()) {
         let body = body.to_string();
         for one in ztunnels.ask(Question::Post("/debug/dry-run", &body))? {
             answered(format!("ztunnel {}", one.who), one.said);
         }
     }
-    if let Some(body) = told.get("waypoint").filter(|body| !body.is_null()) {
+    if let Some(body) = report.get("waypoint").filter(|body| !body.is_null()) {
         let body = body.to_string();
         for waypoint in &tried.waypoint {
             for one in ztunnels.ask_waypoint(waypoint, Question::Post("/debug/dry-run", &body))? {
@@ -131,20 +131,20 @@ fn try_out(policy: &Document, tried: &Tried, ztunnels: &Ztunnels) -> Result<Valu
             }
         }
     }
-    told["answers"] = answers.into();
-    Ok(told)
+    report["answers"] = answers.into();
+    Ok(report)
 }
 
 /// Sums, then what would change, the most frequent first.
-fn table(told: &Value) -> String {
+fn table(report: &Value) -> String {
     let mut lines = String::new();
-    let policy = text(&told["policy"]);
-    for problem in items(told, "problems") {
+    let policy = text(&report["policy"]);
+    for problem in items(report, "problems") {
         let _written = writeln!(lines, "problem  {}", text(problem));
     }
-    let answers = items(told, "answers");
+    let answers = items(report, "answers");
     if answers.is_empty() {
-        let by = match told["waypoint"].is_null() {
+        let by = match report["waypoint"].is_null() {
             false => "by waypoints; name one with --waypoint",
             true => "by no proxy",
         };

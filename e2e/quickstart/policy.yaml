@@ -9,7 +9,7 @@ spec:
   - from: [{source: {principals: [cluster.local/ns/demo/sa/frontend]}}]
     to: [{operation: {methods: [GET], notPaths: ["/admin*"]}}]
 ---
-# At the pods: nobody may go around the waypoint.
+# At the pods: deny connections that bypass the waypoint.
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: orders-pods}

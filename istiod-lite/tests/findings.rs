@@ -94,7 +94,7 @@ const MISTAKES: &[(&str, &str, &str, &str)] = &[
     (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: cart}], rules: [{backendRefs: [{name: carts, port: 80}]}]", "backendRefs[0]: there is no Service shop/carts"),
     (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: cart}], rules: [{backendRefs: [{name: cart, port: 81}]}]", "has no port 81"),
     (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: carts}], rules: [{}]", "there is no service shop/carts"),
-    (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: db}], rules: [{}]", "nobody follows the route"),
+    (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: db}], rules: [{}]", "the route has no effect"),
     (VIRTUAL, "", "hosts: [cart], http: [{route: [{destination: {host: stock, subset: v3}}]}]", "has a subset \"v3\""),
     (VIRTUAL, "", "hosts: [cart], http: [{route: [{destination: {host: stock, subset: v2}}]}]", "has the labels of subset \"v2\""),
     (VIRTUAL, "", "hosts: [db], http: [{directResponse: {status: 418}}]", "spec.hosts: db.shop.svc.cluster.local is not bound to a waypoint"),

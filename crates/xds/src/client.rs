@@ -306,7 +306,7 @@ impl<C, O: Observer> Client<C, O> {
             }
             let reply = self.respond(response, std::mem::take(&mut parts));
             for request in std::iter::once(reply).chain(self.subscribe(&mut deferred)) {
-                // Nobody reads replies any more: the end of the responses will say why.
+                // The request stream is closed; the response stream ends with the cause.
                 let _ = requests.send(request).await;
             }
         }

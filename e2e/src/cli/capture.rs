@@ -31,7 +31,7 @@ pub(super) fn run(
         (false, Output::Json) => Show::PacketsAsJson,
     };
     let mut out = std::io::stdout();
-    // Whoever started this waits for the line before it sends anything.
+    // The parent process waits for this line before it sends anything.
     match arguments.output {
         Output::Json => println!("{{\"capturing\":\"{}\"}}", arguments.node),
         Output::Table => eprintln!("capturing on {}; Ctrl-C ends it", arguments.node),

@@ -28,7 +28,7 @@ const RESOLVED_REFS: &str = "ResolvedRefs";
 pub(super) const PARTIALLY_INVALID: &str = "PartiallyInvalid";
 pub(super) const RESOLVED_WAYPOINTS: &str = "ResolvedWaypoints";
 /// Ends the message of [`RESOLVED_WAYPOINTS`] where the service has no waypoint.
-pub(super) const NOT_FOLLOWED: &str = "nobody follows the route";
+pub(super) const NOT_FOLLOWED: &str = "the route has no effect";
 
 /// All the questions that we answer.
 const OURS: [&str; 4] = [

@@ -184,7 +184,7 @@ async fn read_frames(
             PING => frames.send(frame(PING, 0, &payload)).await?,
             _ => {
                 if let Some(input) = inputs.get(&head).filter(|_| !payload.is_empty()) {
-                    let _nobody_reads_it = input.send(payload).await;
+                    let _stdin_closed = input.send(payload).await;
                 }
             }
         }
