@@ -166,6 +166,14 @@ fn receive(socket: &UdpSocket) -> std::io::Result<Vec<u8>> {
     Ok(buffer[..length].to_vec())
 }
 
+/// One attempt of a polling loop. A datagram is lost if it reaches a socket that is about to close, so the wait is short.
+fn probe(pod: &Netns, message: &[u8]) -> std::io::Result<Vec<u8>> {
+    let socket = udp_in(pod, LOOPBACK);
+    socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+    socket.send(message)?;
+    receive(&socket)
+}
+
 fn over_udp(pod: &Netns, to: IpAddr, message: &[u8]) -> Vec<u8> {
     let socket = udp_in(pod, to);
     socket.send(message).unwrap();
@@ -526,9 +534,8 @@ async fn a_drain_frees_the_port_at_once_and_answers_what_it_has_taken() {
     .await;
     node.terminate();
     node.eventually("the port is free", |node| {
-        let late = udp_in(&node.client, LOOPBACK);
-        let sent = late.send(&question(ECHO, 1)).and_then(|_| receive(&late));
-        sent.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+        probe(&node.client, &question(ECHO, 1))
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     })
     .await;
     upstream.release();
@@ -593,9 +600,7 @@ async fn a_pod_whose_dns_port_is_taken_is_not_acknowledged() {
     assert!(error.contains("cannot listen on port 15053"), "{error}");
     drop(squatter);
     node.eventually("taken over", |_| {
-        let socket = udp_in(&taken, LOOPBACK);
-        socket.send(&question(ECHO, 1)[..12]).unwrap();
-        receive(&socket).is_ok()
+        probe(&taken, &question(ECHO, 1)[..12]).is_ok()
     })
     .await;
 }
