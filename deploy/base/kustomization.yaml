@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-# In the order in which they need each other. Each file is plain YAML: what is applied is what is written there.
-# The chart is made of these files: `BLESS=1 cargo test -p e2e --lib chart` after each change of one.
+# In dependency order. Each file is plain YAML and is applied as written.
+# The chart is generated from these files: run `BLESS=1 cargo test -p e2e --lib chart` after changing one.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

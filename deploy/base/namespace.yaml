@@ -4,9 +4,8 @@ kind: Namespace
 metadata:
   name: istio-system
   labels:
-    # Nothing less admits the two daemons of a node: they hold NET_ADMIN and SYS_ADMIN and mount host paths, and redirect
-    # is in the node's network namespace. istiod-lite by itself passes `restricted`. So nobody but the mesh's operators
-    # should have the right to make pods here.
+    # The two DaemonSets need this level: they have NET_ADMIN and SYS_ADMIN and mount host paths, and redirect uses the host
+    # network. istiod-lite alone passes `restricted`. Only mesh operators should be allowed to create pods here.
     pod-security.kubernetes.io/enforce: privileged
-    # Its own pods stay out of the mesh, whatever selects namespaces.
+    # Pods in this namespace stay out of the mesh, regardless of namespace selectors.
     istio.io/dataplane-mode: none

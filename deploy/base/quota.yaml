@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-# GKE admits pods of the two critical priority classes only in a namespace that has a quota for them. The number is meant
-# never to be reached: three pods on each of 15,000 nodes, and the control plane.
+# GKE admits pods of the two critical priority classes only in a namespace that has a quota for them. The limit should never
+# be reached: it allows three pods on each of 15,000 nodes, plus the control plane.
 apiVersion: v1
 kind: ResourceQuota
 metadata:

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 apiVersion: v2
 name: culvert
-description: An ambient service mesh, the same objects as deploy/base with a few values
+description: An ambient service mesh. Installs the same objects as deploy/base, configurable through values
 type: application
-# Both follow the workspace's version; a test holds them to it.
+# Both must equal the workspace version; a test checks this.
 version: 0.1.0
 appVersion: 0.1.0
 kubeVersion: ">=1.30.0-0"

@@ -1,52 +1,54 @@
 # SPDX-License-Identifier: Apache-2.0
-# Without any change the chart is deploy/base. values.schema.json says what each may be; what is not here is refused.
+# With the default values, the chart equals deploy/base. values.schema.json validates the values and rejects unknown keys.
 
-# eks, gke, aks, k3s, k3d, microk8s, minikube or openshift: sets the node folders and security settings that the platform
-# needs (deploy/README.md). GKE is also recognised by its Kubernetes version.
+# eks, gke, aks, k3s, k3d, microk8s, minikube or openshift: sets the host directories and security settings that the
+# platform needs (deploy/README.md). GKE is also detected from its Kubernetes version.
 platform: ""
 
 image:
-  # REGISTRY of REGISTRY/culvert/{istiod-lite,redirect,ztunnel,waypoint}; the waypoints' too, which the control plane runs.
+  # Images are REGISTRY/culvert/{istiod-lite,redirect,ztunnel,waypoint}. Also applies to the waypoints that the control
+  # plane deploys.
   registry: ""
-  # Of all four; the chart's own version where it is empty.
+  # Tag of all four images. Default: the chart's version.
   tag: ""
-  # Always, IfNotPresent or Never; Kubernetes' default where it is empty.
+  # Always, IfNotPresent or Never. If empty, the Kubernetes default applies.
   pullPolicy: ""
   # Names of Secrets. Each has to exist in istio-system and in every namespace that has a waypoint.
   pullSecrets: []
 
-# Whether Istio's kinds are defined by this chart. false where Istio's own definitions are: those stay.
+# Whether the chart installs the CRDs of Istio's kinds. Set to false to keep Istio's own CRDs.
 crds: true
 
-# Names by which Gateways and Istio's objects ask for this control plane (istio.io/rev); `default` where it is empty.
+# Revisions (istio.io/rev) by which Gateways and Istio resources select this control plane. Default: `default`.
 revision: ""
 # Install beside Istio, with names that end in -culvert (docs/migrating-from-istio.md). `auto` does so when the first
 # revision is `culvert`, unless this release is already installed under the plain names.
 sideBySide: auto
-# Side by side, run the DaemonSets on every node instead of the labelled ones.
+# In a side-by-side install, run the DaemonSets on every node instead of only the labelled ones.
 allNodes: false
-# The cluster's DNS domain; `cluster.local` where it is empty.
+# The cluster's DNS domain. Default: `cluster.local`.
 clusterDomain: ""
-# Realm of the identities; `cluster.local` where it is empty. A root is made for one: another needs another root.
+# The SPIFFE trust domain. Default: `cluster.local`. A root certificate is issued for one trust domain, so a change needs a
+# new root.
 trustDomain: ""
-# What this cluster is called among others; `Kubernetes` where it is empty.
+# This cluster's name in a multicluster mesh. Default: `Kubernetes`.
 clusterId: ""
-# Mesh-wide settings, as the ConfigMap `istio` holds them under `mesh`: extensionProviders, trustDomainAliases, …
-# Nothing here means no such ConfigMap, and one that somebody else made stays.
+# Mesh-wide settings, written to the key `mesh` of the ConfigMap `istio`: extensionProviders, trustDomainAliases, …
+# If empty, the chart creates no such ConfigMap and leaves an existing one unchanged.
 meshConfig: {}
 
-# Of all three programs, as RUST_LOG takes it.
+# Log level of all three components, in RUST_LOG syntax.
 logLevel: info
 # For the node agent and ztunnel; {type: spc_t} on OpenShift.
 seLinuxOptions: {}
 
-# Istio's `global.*` values: deploy/README.md lists those that are honoured. Helm prints a warning for every other one.
+# Istio's `global.*` values: deploy/README.md lists the supported ones. Helm prints a warning for every other one.
 
 # A `nodeSelector` adds to kubernetes.io/os=linux. The `tolerations` of a DaemonSet replace its default, which tolerates all
 # taints. A pod of the mesh must not run on a node that lacks the node agent or ztunnel. `env` adds environment variables
 # that have no value of their own here, such as the node agent's AMBIENT_DNS_CAPTURE.
 istiod:
-  # All serve, one writes. With one, no disruption budget holds its node.
+  # All replicas serve; only the leader writes. With one replica, the PodDisruptionBudget does not block node drains.
   replicas: 2
   requests: {cpu: 100m, memory: 256Mi}
   limits: {}
@@ -55,12 +57,12 @@ istiod:
   env: {}
 
 cni:
-  # Where the nodes' runtime looks for network configurations and plugins; `platform` replaces a folder left at its default.
+  # The nodes' CNI configuration and binary directories. `platform` overrides a directory that is left at its default.
   netDir: /etc/cni/net.d
   binDir: /opt/cni/bin
   # Where the runtime keeps the network namespaces of pods.
   netnsDir: /var/run/netns
-  # In the node's network, the two ports below have to be free on every node. With false the agent uses none of the node's.
+  # With the host network, the two ports below must be free on every node. With false, the agent uses no host ports.
   hostNetwork: true
   healthPort: 8000
   metricsPort: 15014
@@ -71,7 +73,7 @@ cni:
   env: {}
 
 ztunnel:
-  # How long open connections may go on after the next process has taken over.
+  # Drain time for open connections after the new process has taken over.
   gracePeriodSeconds: 30
   requests: {cpu: 200m, memory: 512Mi}
   limits: {}

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Images of one static program each, and of nothing else: no shell, no library, no package. `build` fills the context.
+# Each image contains only static binaries: no shell, libraries or packages. `build` prepares the build context.
 FROM scratch AS istiod-lite
 COPY istiod-lite /istiod-lite
 USER 1337:1337
@@ -18,7 +18,7 @@ COPY waypoint /waypoint
 USER 1337:1337
 ENTRYPOINT ["/waypoint"]
 
-# The plugin lies beside the agent, under the name by which runtimes call it.
+# The CNI plugin is next to the agent, under the name that container runtimes invoke.
 FROM scratch AS redirect
 COPY redirect /redirect
 COPY redirect-cni /opt/cni/bin/istio-cni

@@ -457,13 +457,13 @@ spec:
     expression: oldObject.metadata.?annotations.orValue({})
   validations:
   - expression: 'variables.isNode ? object.metadata.name == variables.node : object.spec.?nodeName.orValue("") == variables.node'
-    message: an agent changes only its own node and the pods there
+    message: an agent may modify only its own node and the pods on it
     reason: Forbidden
   - expression: >-
       object.metadata.?labels == oldObject.metadata.?labels
       && object.metadata.?finalizers == oldObject.metadata.?finalizers
       && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
-    message: an agent changes no labels, finalizers and owners
+    message: an agent may not modify labels, finalizers or owner references
     reason: Forbidden
   - expression: >-
       !variables.isNode || (
@@ -474,7 +474,7 @@ spec:
       && object.spec.?podCIDRs == oldObject.spec.?podCIDRs
       && object.spec.?configSource == oldObject.spec.?configSource
       && variables.annotations == variables.oldAnnotations)
-    message: an agent takes the taint cni.istio.io/not-ready off a node, and changes nothing else of it
+    message: on a node, an agent may only remove the taint cni.istio.io/not-ready
     reason: Forbidden
   - expression: >-
       variables.isNode || (
@@ -482,7 +482,7 @@ spec:
       && variables.annotations.all(key, key == "ambient.istio.io/redirection"
       || variables.oldAnnotations[?key] == optional.of(variables.annotations[key]))
       && variables.oldAnnotations.all(key, key == "ambient.istio.io/redirection" || key in variables.annotations))
-    message: an agent changes the annotation ambient.istio.io/redirection of a pod, and nothing else of it
+    message: on a pod, an agent may modify only the annotation ambient.istio.io/redirection
     reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -1,6 +1,6 @@
 {{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 
-{{- /* The settings that follow from several values, as JSON. A value that is newer than the first release may be missing:
+{{- /* Settings derived from several values, as JSON. A value that is newer than the first release may be missing:
 `helm upgrade --reuse-values` does not add new defaults. */ -}}
 {{- define "culvert.settings" -}}
 {{- $global := .Values.global | default dict }}

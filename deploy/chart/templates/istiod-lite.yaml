@@ -3,7 +3,7 @@
 {{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
 # Made of deploy/base/istiod-lite.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
-# The control plane. Its names are Istio's, since proxies, tools and dashboards look for them.
+# The control plane. It uses Istio's object names, because proxies, tools and dashboards depend on them.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -11,21 +11,21 @@ metadata:
   namespace: istio-system
   labels: {app: istiod}
 ---
-# One rule for each thing that it does.
+# One rule per feature.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: istiod-clusterrole-istio-system{{ $suffix }}
   labels: {app: istiod}
 rules:
-# What the mesh consists of: listed once, then watched.
+# The cluster resources that make up the mesh: listed once, then watched.
 - apiGroups: [""]
   resources: [namespaces, nodes, pods, services]
   verbs: [list, watch]
 - apiGroups: [discovery.k8s.io]
   resources: [endpointslices]
   verbs: [list, watch]
-# What its operators want of it.
+# Mesh configuration.
 - apiGroups: [security.istio.io]
   resources: [authorizationpolicies, peerauthentications, requestauthentications]
   verbs: [list, watch]
@@ -41,7 +41,7 @@ rules:
 - apiGroups: [gateway.networking.k8s.io]
   resources: [backendtlspolicies, gatewayclasses, gateways, grpcroutes, httproutes, tcproutes, tlsroutes]
   verbs: [list, watch]
-# Only to report mistakes: a NetworkPolicy that blocks HBONE, and Istio's kinds that have no effect here.
+# Only to report configuration errors: a NetworkPolicy that blocks HBONE, and Istio kinds that have no effect here.
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
   verbs: [list, watch]
@@ -51,16 +51,17 @@ rules:
 - apiGroups: [extensions.istio.io]
   resources: [trafficextensions]
   verbs: [list, watch]
-# Whether the cluster has a kind at all: the Gateway API's standard channel lacks TCPRoute and TLSRoute, and what is not
-# there is not waited for.
+# To check which CRDs are installed. The Gateway API's standard channel lacks TCPRoute and TLSRoute, and the control plane
+# does not wait for missing kinds.
 - apiGroups: [apiextensions.k8s.io]
   resources: [customresourcedefinitions]
   verbs: [get]
-# The certificates of authorities that a BackendTLSPolicy names: by name, so that nothing else is looked at.
+# CA certificates that a BackendTLSPolicy references. Fetched by name, so that no other ConfigMap is read.
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get]
-# Conditions, and the addresses of ServiceEntries that have none: one's own fields of a status, by server-side apply.
+# Status conditions, and auto-allocated ServiceEntry addresses. Server-side apply writes only the control plane's own
+# fields.
 - apiGroups: [""]
   resources: [services/status]
   verbs: [patch]
@@ -79,8 +80,8 @@ rules:
 - apiGroups: [gateway.networking.k8s.io]
   resources: [backendtlspolicies/status, gatewayclasses/status, gateways/status, grpcroutes/status, httproutes/status, tcproutes/status, tlsroutes/status]
   verbs: [patch]
-# A waypoint for each Gateway that asks for one, in the Gateway's namespace: looked at before it is made, so that nobody
-# else's object is touched, made by an apply that may have to create, and put back where somebody changed it.
+# Deploys a waypoint for each waypoint Gateway, in the Gateway's namespace. Objects are read first, so that those of other
+# owners stay untouched. Server-side apply creates them and reverts external changes.
 - apiGroups: [""]
   resources: [services]
   verbs: [get, create, patch]
@@ -90,33 +91,33 @@ rules:
 - apiGroups: [apps]
   resources: [deployments]
   verbs: [list, watch, get, create, patch]
-# Only if the Gateway or its class asks for them: they go again when nobody does any more.
+# Created only if the Gateway or its class requests them, and deleted when neither does.
 - apiGroups: [autoscaling]
   resources: [horizontalpodautoscalers]
   verbs: [list, watch, get, create, patch, delete]
 - apiGroups: [policy]
   resources: [poddisruptionbudgets]
   verbs: [list, watch, get, create, patch, delete]
-# The class that such Gateways name, in a cluster that has none of this name.
+# Creates the waypoint GatewayClass if the cluster has none of that name.
 - apiGroups: [gateway.networking.k8s.io]
   resources: [gatewayclasses]
   resourceNames: [istio-waypoint]
   verbs: [create, patch]
-# What such a Gateway names to say more of its waypoint (spec.infrastructure.parametersRef): read by name, never listed.
+# Waypoint settings that a Gateway references (spec.infrastructure.parametersRef). Read by name, never listed.
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get]
-# Mesh-wide rules (`istio` of istio-system) and the roots (`istio-ca-root-cert` of every namespace): no other ConfigMap.
+# The mesh config (`istio` in istio-system) and the root certificates (`istio-ca-root-cert` in every namespace) only.
 - apiGroups: [""]
   resources: [configmaps]
   resourceNames: [istio, istio-ca-root-cert]
   verbs: [list, watch]
-# The roots are put into every namespace, and put back where somebody changed them: an apply that may have to create.
+# Publishes the root certificates in every namespace and reverts external changes. Server-side apply may need `create`.
 - apiGroups: [""]
   resources: [configmaps]
   resourceNames: [istio-ca-root-cert]
   verbs: [create, patch]
-# Whose the token is that a proxy shows.
+# Authenticates the tokens that proxies present.
 - apiGroups: [authentication.k8s.io]
   resources: [tokenreviews]
   verbs: [create]
@@ -137,26 +138,26 @@ metadata:
   namespace: istio-system
   labels: {app: istiod}
 rules:
-# The authority: `cacerts` is somebody else's intermediate, `istio-ca-secret` a root of the mesh's own. No other Secret,
-# and none is ever listed.
+# The CA: `cacerts` is a plugged-in intermediate CA, `istio-ca-secret` the self-signed root. No other Secret is read, and
+# Secrets are never listed.
 - apiGroups: [""]
   resources: [secrets]
   resourceNames: [cacerts, istio-ca-secret]
   verbs: [get]
-# A root of the mesh's own is made once. Names can't be asked for when something is made.
+# The self-signed root is created once. RBAC cannot restrict `create` by resource name.
 - apiGroups: [""]
   resources: [secrets]
   verbs: [create]
-# What replicas tell each other of the certificates that each has signed.
+# Replicas share records of the certificates that each has signed.
 - apiGroups: [""]
   resources: [configmaps]
   resourceNames: [istiod-lite-authority]
   verbs: [get, create, patch]
-# What holds for all Gateways of a class (label gateway.istio.io/defaults-for-class).
+# Defaults for all Gateways of a class (label gateway.istio.io/defaults-for-class).
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [list, watch]
-# Which replica writes: looked at and renewed every two seconds.
+# Leader election. The Lease is read and renewed every 2 s.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   resourceNames: [istiod-lite-leader{{ $suffix }}]
@@ -197,13 +198,13 @@ metadata:
   namespace: istio-system
   labels: {app: istiod}
 spec:
-  # Without any, traffic goes on, but pods that start get no certificate.
+  # With no replica, traffic continues, but new pods get no certificate.
   minAvailable: {{ if gt (int .Values.istiod.replicas) 1 }}1{{ else }}0{{ end }}
   selector:
     matchLabels: {app: istiod{{ $revision }}}
 ---
-# Where the cluster's network knows policies: proxies reach the port that authenticates them, and metrics are for this
-# namespace. Kubelets probe from the node and need no rule. README.md: a Prometheus elsewhere.
+# If the cluster enforces NetworkPolicy: proxies can reach the authenticated port, and only this namespace can reach
+# metrics. Kubelets probe from the node and need no rule. For a Prometheus in another namespace, see README.md.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -229,7 +230,7 @@ metadata:
   namespace: istio-system
   labels: {app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot{{ end }}}
 spec:
-  # All serve, one of them writes.
+  # All replicas serve; only the leader writes.
   replicas: {{ .Values.istiod.replicas }}
   strategy:
     type: RollingUpdate
@@ -253,7 +254,7 @@ spec:
         prometheus.io/port: "15014"
     spec:
       serviceAccountName: istiod{{ $suffix }}
-      # A node that is short of room gives up others first: without it no pod that starts gets a certificate.
+      # Under node pressure, other pods are evicted first: without the control plane, new pods get no certificate.
       priorityClassName: system-cluster-critical
       securityContext:
         runAsNonRoot: true
@@ -267,7 +268,7 @@ spec:
       - maxSkew: 1
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
-        # Without the pods that an update replaces, or all new ones may land on one node.
+        # Ignores the pods that a rollout replaces. Otherwise all new pods may land on one node.
         matchLabelKeys: [pod-template-hash]
         labelSelector:
           matchLabels: {app: istiod{{ $revision }}}
@@ -290,7 +291,7 @@ spec:
         args:
         - --source=kubernetes
         - --state=/var/lib/istiod-lite
-        # Debug pages tell who is where: for those who may enter the pod, as by `kubectl port-forward`.
+        # The debug pages expose the mesh topology, so they need access to the pod, such as `kubectl port-forward`.
         - --admin=127.0.0.1:8080
         {{- with $settings.revisions }}
         - {{ printf "--revision=%s" . | quote }}
@@ -302,9 +303,9 @@ spec:
         - {{ printf "--cluster-id=%s" . | quote }}
         {{- end }}
         env:
-        # What this replica is called in the Lease.
+        # This replica's holder identity in the Lease.
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        # What it runs for Gateways of class istio-waypoint.
+        # The image deployed for Gateways of class istio-waypoint.
         - {name: WAYPOINT_IMAGE, value: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/waypoint:{{ .Values.image.tag | default .Chart.AppVersion }}"}
         {{- with $settings.pullSecrets }}
         - {name: WAYPOINT_IMAGE_PULL_SECRETS, value: {{ join "," . | quote }}}
@@ -331,14 +332,14 @@ spec:
           httpGet: {path: /ready, port: http}
           periodSeconds: 3
           timeoutSeconds: 5
-        # It listens once it has its authority, for which it waits as long as the API server is away: an hour, here.
+        # The process listens once its CA is loaded, which waits while the API server is unreachable. This allows one hour.
         startupProbe:
           httpGet: {path: /live, port: http}
           periodSeconds: 2
           timeoutSeconds: 10
           failureThreshold: 1800
-        # Answers only while what is known of the cluster can be read. An authority that waits or an API server that is
-        # lost is no reason to start anew, so it is not asked whether it is ready.
+        # Succeeds only while the cached cluster state can be read. It does not check readiness: a pending CA or an
+        # unreachable API server is no reason to restart.
         livenessProbe:
           httpGet: {path: /live, port: http}
           initialDelaySeconds: 30
@@ -357,7 +358,7 @@ spec:
         volumeMounts:
         - {name: state, mountPath: /var/lib/istiod-lite}
       volumes:
-      # Holds the roots as they are published. The key is in a Secret, and in memory.
+      # Holds the published root certificates. The private key is only in a Secret and in memory.
       - name: state
         emptyDir: {sizeLimit: 16Mi}
 {{- with .Values.meshConfig }}

@@ -24,7 +24,7 @@ subjects:
 - {kind: ServiceAccount, name: ztunnel{{ $settings.suffix }}, namespace: istio-system}
 {{- if not $settings.suffix }}
 ---
-# Lets Multus call the plugin. Side by side, Istio's own remains.
+# Lets Multus call the CNI plugin. A side-by-side install keeps Istio's NetworkAttachmentDefinition.
 apiVersion: k8s.cni.cncf.io/v1
 kind: NetworkAttachmentDefinition
 metadata:

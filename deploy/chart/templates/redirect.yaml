@@ -2,8 +2,8 @@
 {{- $suffix := $settings.suffix }}
 # Made of deploy/base/redirect.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
-# The node agent, in the place of Istio's istio-cni and under its names: its plugin lets no pod wait for a pod that is
-# called istio-cni-node-.
+# The node agent. It replaces Istio's istio-cni and uses the same names, because the CNI plugin never blocks a pod whose
+# name starts with istio-cni-node-.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -17,20 +17,20 @@ metadata:
   name: istio-cni{{ $suffix }}
   labels: {k8s-app: istio-cni-node{{ $suffix }}}
 rules:
-# Which of its node's pods are in the mesh: by their labels and those of their namespaces.
+# Pod and namespace labels determine which pods on the node are in the mesh.
 - apiGroups: [""]
   resources: [pods, namespaces]
   verbs: [list, watch]
-# ambient.istio.io/redirection: the annotation by which everybody knows that a pod is captured.
+# Sets the annotation ambient.istio.io/redirection, which marks a pod as captured.
 - apiGroups: [""]
   resources: [pods/status]
   verbs: [patch]
-# The taint cni.istio.io/not-ready, of the agent's own node: it goes once pods can be captured there. And whether the
-# DaemonSet still wants an agent there, when this one is told to end.
+# Removes the taint cni.istio.io/not-ready from the agent's own node once pods can be captured there. On shutdown, also
+# checks whether the DaemonSet still targets the node.
 - apiGroups: [""]
   resources: [nodes]
   verbs: [get, patch]
-# `redirect preflight`: the settings of Cilium and of Calico that break capture or hide the addresses of services.
+# `redirect preflight` checks for Cilium and Calico settings that break capture or hide service addresses.
 - apiGroups: [""]
   resources: [configmaps]
   resourceNames: [cilium-config]
@@ -49,8 +49,8 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: istio-cn
 subjects:
 - {kind: ServiceAccount, name: istio-cni{{ $suffix }}, namespace: istio-system}
 ---
-# A role can't say which node's: an agent changes its own node and the pods of that, by a token that names the node, and
-# nothing of them but what follows. Who gets hold of an agent's token on one node has no way to the others.
+# RBAC cannot restrict a role to one node. This policy limits an agent to the node named in its token and to that node's
+# pods, and to the changes below. A token stolen on one node cannot be used to modify other nodes.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -75,15 +75,15 @@ spec:
     expression: oldObject.metadata.?annotations.orValue({})
   validations:
   - expression: 'variables.isNode ? object.metadata.name == variables.node : object.spec.?nodeName.orValue("") == variables.node'
-    message: an agent changes only its own node and the pods there
+    message: an agent may modify only its own node and the pods on it
     reason: Forbidden
   - expression: >-
       object.metadata.?labels == oldObject.metadata.?labels
       && object.metadata.?finalizers == oldObject.metadata.?finalizers
       && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
-    message: an agent changes no labels, finalizers and owners
+    message: an agent may not modify labels, finalizers or owner references
     reason: Forbidden
-  # Of a node the one taint, and that only goes.
+  # On a node, the only allowed change is to remove the one taint.
   - expression: >-
       !variables.isNode || (
       object.spec.?taints.orValue([]) == oldObject.spec.?taints.orValue([]).filter(taint, taint.key != "cni.istio.io/not-ready")
@@ -93,16 +93,16 @@ spec:
       && object.spec.?podCIDRs == oldObject.spec.?podCIDRs
       && object.spec.?configSource == oldObject.spec.?configSource
       && variables.annotations == variables.oldAnnotations)
-    message: an agent takes the taint cni.istio.io/not-ready off a node, and changes nothing else of it
+    message: on a node, an agent may only remove the taint cni.istio.io/not-ready
     reason: Forbidden
-  # Of a pod the one annotation. (No line of folded text is indented further: kustomize would add an empty one.)
+  # On a pod, only the one annotation may change. (Indent all folded lines equally, or kustomize adds an empty line.)
   - expression: >-
       variables.isNode || (
       object.?status == oldObject.?status
       && variables.annotations.all(key, key == "ambient.istio.io/redirection"
       || variables.oldAnnotations[?key] == optional.of(variables.annotations[key]))
       && variables.oldAnnotations.all(key, key == "ambient.istio.io/redirection" || key in variables.annotations))
-    message: an agent changes the annotation ambient.istio.io/redirection of a pod, and nothing else of it
+    message: on a pod, an agent may modify only the annotation ambient.istio.io/redirection
     reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -114,8 +114,8 @@ spec:
   policyName: istio-cni-own-node{{ $suffix }}
   validationActions: [Deny]
 ---
-# Whether an agent that is told to end has a successor; if not, it takes the plugin off the node, which would start no more
-# pods.
+# On shutdown, the agent checks whether it will be replaced. If not, it uninstalls the CNI plugin, which would otherwise
+# block new pods on the node.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -147,7 +147,7 @@ metadata:
 spec:
   selector:
     matchLabels: {k8s-app: istio-cni-node{{ $suffix }}}
-  # One at a time, and not two on a node: ports and sockets are the node's own. Captured pods stay so meanwhile.
+  # One node at a time, without surge: the ports and sockets belong to the node. Pods stay captured during the update.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxUnavailable: 1}
@@ -163,7 +163,7 @@ spec:
     spec:
       serviceAccountName: istio-cni{{ $suffix }}
       priorityClassName: system-node-critical
-      # It programs the node's own rules, and no plugin may have to wait for it.
+      # The agent programs the host's rules, and its own start must not depend on a CNI plugin.
       hostNetwork: {{ $settings.hostNetwork }}
       terminationGracePeriodSeconds: 30
       {{- $labelled := $settings.labelledNodes | ternary (dict "culvert.io/agent" "culvert") dict }}
@@ -178,7 +178,7 @@ spec:
       {{- end }}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
-        # The profile of container runtimes forbids to look at other processes, and so at the namespaces of pods.
+        # The runtime's default profile denies access to other processes, and therefore to pod network namespaces.
         appArmorProfile: {type: Unconfined}
       {{- with $settings.pullSecrets }}
       imagePullSecrets:
@@ -200,7 +200,7 @@ spec:
         - --host-root=/host
         - --cni-net-dir=/host/etc/cni/net.d
         - --cni-bin-dir=/host/opt/cni/bin
-        # For the kubelet alone.
+        # For the kubelet only.
         {{- if $settings.hostNetwork }}
         - --health=127.0.0.1:{{ $settings.healthPort }}
         {{- else }}
@@ -210,7 +210,7 @@ spec:
         env:
         - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-        # Probes keep the node's address. `rewritten` is Istio's way, and is taken where the kernel can't tag.
+        # Probes keep the node's source address. `rewritten` is Istio's method, and the fallback if the kernel cannot tag.
         - {name: KUBELET_PROBES, value: tagged}
         {{- if $suffix }}
         - {name: DAEMON_SET_NAME, value: istio-cni-node{{ $suffix }}}
@@ -248,28 +248,28 @@ spec:
           {{- with $settings.seLinuxOptions }}
           seLinuxOptions: {{ toJson . }}
           {{- end }}
-          # SYS_ADMIN includes it; said otherwise the API server refuses.
+          # Implied by SYS_ADMIN; the API server rejects `false`.
           allowPrivilegeEscalation: true
           readOnlyRootFilesystem: true
-          # SYS_ADMIN, NET_ADMIN, NET_RAW: to enter a pod's namespace and program its rules. SYS_PTRACE, DAC_OVERRIDE: to
-          # find the namespaces of pods whose processes are other users'.
+          # SYS_ADMIN, NET_ADMIN, NET_RAW: to enter a pod's network namespace and program its rules. SYS_PTRACE,
+          # DAC_OVERRIDE: to find the namespaces of pods that run as other users.
           capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, SYS_PTRACE, SYS_ADMIN, DAC_OVERRIDE]}
         volumeMounts:
         - {name: run, mountPath: /var/run/istio-cni}
         - {name: ztunnel, mountPath: /var/run/ztunnel}
-        # The plugin is put there, and kept.
+        # The agent installs the CNI plugin here, and restores it if it changes.
         - {name: cni-net, mountPath: /host/etc/cni/net.d}
         - {name: cni-bin, mountPath: /host/opt/cni/bin}
         - {name: proc, mountPath: /host/proc, readOnly: true}
-        # Namespaces that the runtime makes later have to be seen too.
+        # Network namespaces that the runtime creates later must be visible too.
         - {name: netns, mountPath: {{ print "/host" $settings.folders.netnsDir | quote }}, mountPropagation: HostToContainer}
       volumes:
-      # The plugin's socket, and what is remembered of pods.
+      # The CNI plugin's socket, and persisted pod state.
       - name: run
         hostPath: {path: /var/run/istio-cni, type: DirectoryOrCreate}
       - name: ztunnel
         hostPath: {path: /var/run/ztunnel, type: DirectoryOrCreate}
-      # Where the runtime of most clusters looks; README.md has the others.
+      # The default paths of most clusters; README.md lists the others.
       - name: cni-net
         hostPath: {path: {{ quote $settings.folders.netDir }}, type: DirectoryOrCreate}
       - name: cni-bin

@@ -2,14 +2,14 @@
 {{- $suffix := $settings.suffix }}
 # Made of deploy/base/ztunnel.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
-# The node's proxy. It asks the API server for nothing, so its account has no role.
+# The node proxy. It makes no requests to the API server, so its service account has no role.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: ztunnel{{ $suffix }}
   namespace: istio-system
   labels: {app: ztunnel{{ $suffix }}}
-# Its token is the one below, for the control plane.
+# It uses only the projected token below, for the control plane.
 automountServiceAccountToken: false
 ---
 apiVersion: apps/v1
@@ -21,7 +21,7 @@ metadata:
 spec:
   selector:
     matchLabels: {app: ztunnel{{ $suffix }}}
-  # The next one takes the listeners over before the last one goes.
+  # The new pod takes over the listeners before the old pod terminates.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
@@ -37,7 +37,7 @@ spec:
     spec:
       serviceAccountName: ztunnel{{ $suffix }}
       priorityClassName: system-node-critical
-      # Also how long open connections may go on after the next one has taken over.
+      # Also the drain time for open connections after the new pod has taken over.
       terminationGracePeriodSeconds: {{ .Values.ztunnel.gracePeriodSeconds }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
       {{- if $settings.labelledNodes }}
@@ -80,7 +80,7 @@ spec:
         - {name: INPOD_UDS, value: /var/run/ztunnel/ztunnel.sock}
         - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
         - {name: ISTIO_META_ENABLE_HBONE, value: "true"}
-        # As above.
+        # Must match terminationGracePeriodSeconds.
         - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: {{ .Values.ztunnel.gracePeriodSeconds | quote }}}
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
@@ -104,25 +104,25 @@ spec:
         - {name: ready, containerPort: 15021}
         readinessProbe:
           httpGet: {path: /healthz/ready, port: ready}
-        # No liveness probe: to start it anew cuts every connection of the node.
+        # No liveness probe: a restart would reset every connection on the node.
         resources:
           requests: {{ toJson .Values.ztunnel.requests }}
           {{- with .Values.ztunnel.limits }}
           limits: {{ toJson . }}
           {{- end }}
         securityContext:
-          # Root, to hold the capabilities; in Istio's group, by which its traffic is told.
+          # Root, to hold the capabilities. Istio's group ID identifies the proxy's traffic.
           runAsUser: 0
           runAsGroup: 1337
           privileged: false
           {{- with $settings.seLinuxOptions }}
           seLinuxOptions: {{ toJson . }}
           {{- end }}
-          # SYS_ADMIN includes it; said otherwise the API server refuses.
+          # Implied by SYS_ADMIN; the API server rejects `false`.
           allowPrivilegeEscalation: true
           readOnlyRootFilesystem: true
-          # SYS_ADMIN: to enter the namespaces of pods. NET_ADMIN: marks and transparent sockets there. NET_RAW: to bind
-          # to addresses that are a client's.
+          # SYS_ADMIN: to enter pod network namespaces. NET_ADMIN: for socket marks and transparent sockets there. NET_RAW:
+          # to bind to a client's address.
           capabilities: {drop: [ALL], add: [NET_ADMIN, SYS_ADMIN, NET_RAW]}
         volumeMounts:
         - {name: roots, mountPath: /var/run/secrets/istio, readOnly: true}
@@ -130,14 +130,14 @@ spec:
         - {name: sockets, mountPath: /var/run/ztunnel}
         - {name: tmp, mountPath: /tmp}
       volumes:
-      # Written by the control plane: until it has, the pod waits.
+      # Written by the control plane. The pod does not start until it exists.
       - name: roots
         configMap: {name: istio-ca-root-cert}
       - name: token
         projected:
           sources:
           - serviceAccountToken: {audience: istio-ca, expirationSeconds: 43200, path: istio-token}
-      # Where redirect listens, and where one ztunnel hands over to the next.
+      # Holds the node agent's socket and ztunnel's hot restart socket.
       - name: sockets
         hostPath: {path: /var/run/ztunnel, type: DirectoryOrCreate}
       - name: tmp
