@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# The mesh on kind clusters, by both ways to install it. The gate itself is .ci/run.
+# Tests the mesh on kind clusters, installed with kustomize and with Helm. The required checks are in .ci/run.
 name: kind
 on:
   workflow_dispatch:
@@ -16,5 +16,5 @@ jobs:
         by: ["", "--helm"]
     steps:
     - uses: actions/checkout@v4
-    # docker, kind, kubectl, helm and Rust are the runner's own.
+    # docker, kind, kubectl, helm and Rust are preinstalled on the runner.
     - run: e2e/kind/run ${{ matrix.by }}

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Who speaks with whom in the suite: client and stranger of one namespace, an outsider of another, and a server on two pods.
+# The suite's workloads: `client` and `stranger` in one namespace, `outsider` in another, and a server with two pods.
 apiVersion: v1
 kind: Namespace
 metadata:

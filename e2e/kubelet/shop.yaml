@@ -24,9 +24,9 @@ spec:
         image: culvert/app:suite
         env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
         readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1, timeoutSeconds: 5}
-        # One probe that does not get through shows as a restart.
+        # A single failed probe shows as a restart.
         livenessProbe: {httpGet: {path: /healthz, port: 8080}, initialDelaySeconds: 10, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 1}
-        # Time for others to hear that it goes.
+        # Gives clients time to learn that the pod is terminating.
         lifecycle: {preStop: {sleep: {seconds: 5}}}
 ---
 apiVersion: security.istio.io/v1

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-# Clients and servers. Every pod runs the same server, which speaks HTTP on 8080, echoes on 9000, speaks first on 9001,
-# answers once the client is done on 9002, and finishes first on 9003.
+# Clients and servers. Every pod runs the same server: HTTP on 8080, echo on 9000, server-first on
+# 9001, a response after the client's half-close on 9002, and a server-side close first on 9003.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: legacy, namespace: outside}

@@ -21,7 +21,7 @@ apiVersion: v1
 kind: Namespace
 metadata: {name: shop, labels: {istio.io/dataplane-mode: ambient}}
 ---
-# In the mesh, and plaintext is refused (see policies.yaml).
+# In the mesh, and plaintext is denied (see policies.yaml).
 apiVersion: v1
 kind: Namespace
 metadata: {name: strict, labels: {istio.io/dataplane-mode: ambient}}

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-# What a mesh brings to every node: the proxy and the node agent, with the capabilities that deployments grant them.
-# $(LAB_...) stand for paths and settings of the lab. The agent's token is for an API server, where the lab has one.
+# The mesh's per-node components: the proxy and the node agent, with the same capabilities as in a real deployment.
+# $(LAB_...) are placeholders for the lab's paths and settings. The agent's token is for the API server, if the lab has one.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: ztunnel, namespace: istio-system}

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# The first cluster's network, and its way into the second one: the gateway that listens on the address of node-b.
+# The first cluster's network, and the east-west gateway into the second, which listens on the address of node-b.
 apiVersion: v1
 kind: Namespace
 metadata: {name: istio-system, labels: {topology.istio.io/network: network-1}}
@@ -16,7 +16,7 @@ spec:
   addresses: [{type: IPAddress, value: 10.77.0.2}]
   listeners: [{name: cross-network, port: 15008, protocol: HBONE, tls: {mode: Terminate}}]
 ---
-# What runs there and backs services of both clusters. It has no address that would mean anything here.
+# A remote workload that backs services of both clusters. It has no address that is routable from this network.
 apiVersion: networking.istio.io/v1
 kind: WorkloadEntry
 metadata: {name: vault-far, namespace: shop, labels: {app: vault}}
@@ -27,7 +27,7 @@ kind: WorkloadEntry
 metadata: {name: web-far, namespace: shop, labels: {app: web}}
 spec: {network: network-2, serviceAccount: web}
 ---
-# Near endpoints first.
+# Prefers the nearest endpoints.
 apiVersion: v1
 kind: Service
 metadata: {name: web, namespace: shop, annotations: {networking.istio.io/traffic-distribution: PreferClose}}

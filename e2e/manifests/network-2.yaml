@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# The second cluster's network and the gateway that lets others in, on the address of node-b.
+# The second cluster's network and its east-west gateway, on the address of node-b.
 apiVersion: v1
 kind: Namespace
 metadata: {name: istio-system, labels: {topology.istio.io/network: network-2}}

@@ -9,7 +9,7 @@ spec:
   rules:
   - from: [{source: {principals: [cluster.local/ns/shop/sa/client]}}]
 ---
-# The stranger may not use the greeting port of the web servers; everything else it may.
+# Denies `stranger` access to the greeting port of the web servers only.
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: web-refuses-stranger, namespace: shop}

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-# What the tour adds: a service behind a waypoint, the two that its route leads to, and the route. The tour itself adds
-# the waypoint's own objects, store/wp.
+# Objects for the tour: a service behind a waypoint, a route, and the route's two
+# backend services. The tour itself adds the waypoint's own objects, store/wp.
 apiVersion: v1
 kind: Namespace
 metadata: {name: store, labels: {istio.io/dataplane-mode: ambient}}

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-// Preloaded into a program, sets its clock: the time of day is off by the seconds that stand in the file CLOCK_OFFSET,
-// a native 64-bit integer that others write while the program runs. The time since boot is left alone, as it is by those
-// who set a machine's clock.
+// A preload library that shifts a process's wall clock by the number of seconds in the file CLOCK_OFFSET, a native 64-bit
+// integer that other processes update at run time. The time since boot is unchanged, as it is when a machine's clock is
+// set.
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdint.h>

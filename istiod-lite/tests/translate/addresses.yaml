@@ -1,4 +1,4 @@
-# Who owns an address that several objects claim, and who sees an entry.
+# Ownership of an address that several objects claim, and ServiceEntry visibility.
 apiVersion: v1
 kind: Service
 metadata: {name: app, namespace: shop}

@@ -1,5 +1,5 @@
-# How TLS is begun with what stands behind services (BackendTLSPolicy): what waypoints are told, and what the authors are.
-# The ids are those of the Gateway API's conformance cases.
+# TLS origination to service backends (BackendTLSPolicy): the waypoint configuration
+# and the policy status. Several cases follow the Gateway API's conformance tests.
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop, labels: {istio.io/use-waypoint: gate}}
@@ -106,7 +106,7 @@ spec:
   selector: {app: rule}
   ports: [{port: 443, name: https, appProtocol: https}, {port: 80, name: http}]
 ---
-# J01: at one of its ports
+# Targets one port of a service.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: good, namespace: shop}
@@ -114,7 +114,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: good, sectionName: https}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: ConfigMap, name: authority}]}
 ---
-# J03
+# The CA ConfigMap does not exist.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: missing, namespace: shop}
@@ -122,7 +122,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: missing}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: ConfigMap, name: none}]}
 ---
-# one of two
+# One of two CA ConfigMaps does not exist.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: partly, namespace: shop}
@@ -130,7 +130,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: partly}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: ConfigMap, name: none}, {group: "", kind: ConfigMap, name: authority}]}
 ---
-# J04
+# The CA reference has an unsupported kind.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: kind, namespace: shop}
@@ -138,7 +138,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: kind}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: Secret, name: authority}]}
 ---
-# J05
+# Subject alternative names.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: names, namespace: shop}
@@ -146,7 +146,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: names}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: ConfigMap, name: authority}], subjectAltNames: [{type: Hostname, hostname: Def.example.com}, {type: URI, uri: "https://abc.example.com/x"}, {type: URI, uri: "spiffe://cluster.local/ns/far/sa/web"}]}
 ---
-# nobody is named
+# Uses the system's CA certificates.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: system, namespace: shop}
@@ -154,7 +154,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: system}]
   validation: {hostname: abc.example.com, wellKnownCACertificates: System}
 ---
-# nobody that is known
+# Unknown wellKnownCACertificates value.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: unknown, namespace: shop}
@@ -162,7 +162,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: unknown}]
   validation: {hostname: abc.example.com, wellKnownCACertificates: example.com/mine}
 ---
-# J08
+# The CA ConfigMap contains no certificate.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: empty, namespace: shop}
@@ -170,7 +170,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: empty}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: ConfigMap, name: empty}]}
 ---
-# J06: the older one counts
+# Conflict: the older policy wins.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: younger, namespace: shop, creationTimestamp: "2026-01-01T00:00:10Z"}
@@ -178,7 +178,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: good, sectionName: https}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: ConfigMap, name: authority}]}
 ---
-# the rest of its ports
+# Applies to the service's remaining ports.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: wide, namespace: shop, creationTimestamp: "2026-01-01T00:00:10Z"}
@@ -186,7 +186,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: good}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: ConfigMap, name: authority}]}
 ---
-# no such service
+# The service does not exist.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: nowhere, namespace: shop}
@@ -194,7 +194,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: nowhere}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: ConfigMap, name: authority}]}
 ---
-# no such port
+# The port does not exist.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: no-port, namespace: shop}
@@ -202,7 +202,7 @@ spec:
   targetRefs: [{group: "", kind: Service, name: good, sectionName: grpc}]
   validation: {hostname: abc.example.com, caCertificateRefs: [{group: "", kind: ConfigMap, name: authority}]}
 ---
-# beside a DestinationRule
+# Combined with a DestinationRule.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata: {name: rule, namespace: shop}

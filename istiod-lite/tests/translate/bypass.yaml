@@ -1,5 +1,5 @@
-# Pods that refuse what did not come through their waypoint: by their own word, their service's, their namespace's, all of
-# the mesh's; with one waypoint, two, one that is not there; and pods that nobody could reach another way.
+# Pods that deny traffic that bypasses their waypoint, configured on the pod, service, namespace
+# or mesh. Covers one waypoint, two, a missing one, and pods that would otherwise be unreachable.
 apiVersion: v1
 kind: Namespace
 metadata: {name: istio-system, annotations: {culvert.io/require-waypoint: "true"}}
@@ -36,7 +36,7 @@ metadata: {name: wp-2, namespace: shop, labels: {gateway.networking.k8s.io/gatew
 spec: {serviceAccountName: wp-new, containers: [{name: c}]}
 status: {phase: Running, podIP: 10.77.1.2}
 ---
-# It has ended: its account counts no longer.
+# A terminated pod: its service account no longer counts.
 apiVersion: v1
 kind: Pod
 metadata: {name: wp-0, namespace: shop, labels: {gateway.networking.k8s.io/gateway-name: wp}}

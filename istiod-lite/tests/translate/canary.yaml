@@ -1,5 +1,5 @@
-# A second waypoint that takes a share: of a service, inherited from the namespace,
-# not inherited, and each way in which it takes none.
+# A canary waypoint that gets a share of the traffic: set on a service, inherited
+# from the namespace, not inherited, and each case in which it gets no traffic.
 apiVersion: v1
 kind: Namespace
 metadata:

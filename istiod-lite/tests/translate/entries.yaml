@@ -1,5 +1,5 @@
-# ServiceEntries and WorkloadEntries: virtual addresses and ranges, each resolution,
-# endpoints written in, selected and implied, hosts claimed twice, who sees them.
+# ServiceEntries and WorkloadEntries: VIPs and CIDR ranges, each resolution mode,
+# inline, selected and implicit endpoints, duplicate hosts, and visibility.
 apiVersion: v1
 kind: Namespace
 metadata: {name: istio-system, labels: {topology.istio.io/network: net1}}

@@ -1,4 +1,4 @@
-# Two networks: gateways into the other one, workloads on it, and the identities that services name for them.
+# Two networks: gateways into the remote one, its workloads, and the identities that services list for them.
 apiVersion: v1
 kind: Namespace
 metadata: {name: istio-system, labels: {topology.istio.io/network: net1}}
@@ -7,7 +7,7 @@ apiVersion: v1
 kind: Namespace
 metadata: {name: shop}
 ---
-# A gateway elsewhere, described here; nobody writes its status.
+# A remote gateway, declared locally. No controller writes its status.
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata:
@@ -21,7 +21,7 @@ spec:
   listeners:
   - {name: cross-network, port: 15009, protocol: HBONE, tls: {mode: Terminate, options: {gateway.istio.io/tls-terminate-mode: ISTIO_MUTUAL}}}
 ---
-# Another into the same network, at one of the same places: that place is one workload.
+# A second gateway into the same network that shares an address. The shared address becomes one workload.
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata: {name: to-net2-too, namespace: istio-system, labels: {topology.istio.io/network: net2}}
@@ -30,7 +30,7 @@ spec:
   addresses: [{value: 192.0.2.10}, {type: Hostname, value: gw.example.com}]
   listeners: [{name: cross-network, port: 15009, protocol: HBONE}]
 ---
-# The way into this network, for others: known, and named by none of its own workloads.
+# The gateway into the local network: it is published, but no local workload references it.
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata: {name: eastwest, namespace: istio-system, labels: {topology.istio.io/network: net1}}
@@ -61,7 +61,7 @@ metadata: {name: cart-here, namespace: shop, labels: {app: cart}, annotations: {
 spec: {nodeName: n1, serviceAccountName: cart, containers: []}
 status: {phase: Running, podIP: 10.0.0.1, conditions: [{type: Ready, status: "True"}]}
 ---
-# On the other network, without an address that would mean anything here.
+# On the remote network, without a locally routable address.
 apiVersion: networking.istio.io/v1
 kind: WorkloadEntry
 metadata: {name: cart-there, namespace: shop, labels: {app: cart}}
@@ -72,7 +72,7 @@ kind: WorkloadEntry
 metadata: {name: cart-nobody, namespace: shop, labels: {app: cart}}
 spec: {network: net2}
 ---
-# On this network after all: nobody new may answer.
+# On the local network, so it adds no identity to the service.
 apiVersion: networking.istio.io/v1
 kind: WorkloadEntry
 metadata: {name: cart-vm, namespace: shop, labels: {app: cart}}

@@ -1,5 +1,5 @@
-# Authorization policies: scopes, selectors of both namespaces, clauses, HTTP
-# attributes, unreadable values, refused actions, and who names which.
+# Authorization policies: scopes, selectors in both namespaces, clauses, HTTP attributes,
+# invalid values, rejected actions, and which workloads reference which policies.
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: mesh-wide, namespace: istio-system}

@@ -1,4 +1,4 @@
-# HTTPRoutes for services of a mesh: what the waypoint is told, and what the authors are.
+# HTTPRoutes for mesh services: the waypoint configuration and the route status.
 apiVersion: v1
 kind: Namespace
 metadata: {name: mesh, labels: {istio.io/use-waypoint: gate}}
@@ -37,7 +37,7 @@ spec:
   clusterIP: 10.9.0.3
   ports: [{port: 80, name: http}, {port: 8080, name: http-alt}, {port: 7070, name: grpc}]
 ---
-# M03: one port of the parent, another of the backends.
+# The parent and the backends use different ports.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: matching, namespace: mesh, generation: 4, creationTimestamp: "2026-01-01T00:00:10Z"}
@@ -49,7 +49,7 @@ spec:
   - matches: [{path: {value: /v2/}}, {headers: [{name: version, value: two}]}]
     backendRefs: [{name: echo-v2, port: 8080}]
 ---
-# M05, M06, M08, M13, M14: weights, a name, filters of the rule and of a backend; joins the one above.
+# Weights, a rule name, and filters on the rule and on a backend. Merged with the route above.
 apiVersion: gateway.networking.k8s.io/v1beta1
 kind: HTTPRoute
 metadata: {name: all-of-it, namespace: mesh, creationTimestamp: "2026-01-01T00:00:05Z", annotations: {culvert.io/rate-limit: "100/1m; burst=20; by=header:X-Key"}}
@@ -87,7 +87,7 @@ spec:
     filters: [{type: CORS, cors: {allowOrigins: ["https://*.example.com"], allowMethods: [GET], allowCredentials: true}}]
     backendRefs: [{name: echo-v1, port: 80}]
 ---
-# M20: for clients of the route's namespace alone.
+# A consumer route: applies only to clients in the route's namespace.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: consumer, namespace: client}
@@ -96,7 +96,7 @@ spec:
   rules:
   - backendRefs: [{name: echo-v1, namespace: mesh, port: 80}]
 ---
-# M21: without a port, for all of them; B02: no backends.
+# A parent without a port applies to all ports. A rule without backends.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: nowhere, namespace: mesh}
@@ -109,7 +109,7 @@ spec:
   - matches: [{path: {value: /weightless}}]
     backendRefs: [{name: gone, port: 80, weight: 0}]
 ---
-# I01, I02, and references that make no sense: their share is answered with an error.
+# Unresolvable and invalid backend references: their share of requests gets an error.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: unresolved, namespace: mesh}

@@ -16,7 +16,7 @@ kind: Service
 metadata: {name: echo, namespace: mesh}
 spec: {clusterIP: 10.9.0.1, ports: [{port: 80, name: http}, {port: 7070, name: grpc}, {port: 443, name: tls}, {port: 5000}]}
 ---
-# M22, M23: gRPC, with a backend of no weight that does not exist.
+# gRPC, with a nonexistent backend of weight 0.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GRPCRoute
 metadata: {name: calls, namespace: mesh}
@@ -33,7 +33,7 @@ spec:
     filters: [{type: URLRewrite, urlRewrite: {}}]
     backendRefs: [{name: echo, port: 7070}]
 ---
-# GRPCRoutes count before HTTPRoutes, those before TLSRoutes, those before TCPRoutes.
+# Precedence: GRPCRoute, HTTPRoute, TLSRoute, TCPRoute.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: requests, namespace: mesh}
@@ -58,7 +58,7 @@ spec:
   parentRefs: [{group: "", kind: Service, name: echo, port: 443}]
   rules: [{backendRefs: [{name: echo, port: 5000}]}]
 ---
-# For clients of another namespace it is another group, in which it is alone.
+# Clients of another namespace have a separate route table, in which this is the only route.
 apiVersion: gateway.networking.k8s.io/v1
 kind: TCPRoute
 metadata: {name: connections, namespace: client}
@@ -73,7 +73,7 @@ spec:
   parentRefs: [{group: "", kind: Service, name: echo, namespace: mesh, port: 5000}]
   rules: [{backendRefs: [{name: echo, namespace: mesh, port: 5000}]}, {backendRefs: [{name: echo, namespace: mesh, port: 5000}]}]
 ---
-# A host that two namespaces have: each means its own.
+# A host that two namespaces define: each resolves to its own.
 apiVersion: networking.istio.io/v1
 kind: ServiceEntry
 metadata: {name: api, namespace: mesh}

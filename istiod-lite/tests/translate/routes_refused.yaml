@@ -1,4 +1,4 @@
-# Routes that can't be honoured as they are written, in part or at all, or where they are.
+# Routes that are partly or wholly invalid, or cannot attach to their parent.
 apiVersion: v1
 kind: Namespace
 metadata: {name: mesh, labels: {istio.io/use-waypoint: gate}}
@@ -21,7 +21,7 @@ kind: Service
 metadata: {name: alone, namespace: elsewhere}
 spec: {clusterIP: 10.9.0.2, ports: [{port: 80, name: http}]}
 ---
-# Some rules are sound: what the others match is answered with an error.
+# Some rules are valid. Requests that match the invalid ones get an error.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: partly, namespace: mesh, creationTimestamp: "2026-01-01T00:00:00Z"}
@@ -43,7 +43,7 @@ spec:
     rateLimit: {perSecond: 1}
     backendRefs: [{name: echo, port: 80, filters: [{type: ExternalAuth, externalAuth: {protocol: GRPC}}]}]
 ---
-# A limit that can't be read: nobody is let in unlimited.
+# An invalid rate limit fails closed.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: unlimited, namespace: clients, annotations: {culvert.io/rate-limit: 10 a minute}}
@@ -53,7 +53,7 @@ spec:
   - matches: [{path: {value: /limited}}]
     backendRefs: [{name: echo, namespace: mesh, port: 80}]
 ---
-# No rule is sound.
+# No rule is valid.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: never, namespace: elsewhere}
@@ -64,7 +64,7 @@ spec:
     - {type: RequestRedirect, requestRedirect: {}}
     - {type: URLRewrite, urlRewrite: {}}
 ---
-# More rules than there may be: the whole route is answered with an error.
+# Too many rules: all requests for the route get an error.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: many, namespace: clients}
@@ -72,7 +72,7 @@ spec:
   parentRefs: [{group: "", kind: Service, name: echo, namespace: mesh, port: 80}]
   rules: [{}, {}, {}, {}, {}, {}, {}, {}, {}, {}, {}, {}, {}, {}, {}, {}, {}]
 ---
-# I08: no such port, no such name of a port, no such service, none that speaks HTTP; a Gateway is others' business.
+# Parents with an unknown port, port name or service, or without an HTTP port. A Gateway parent is left to other controllers.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: misplaced, namespace: mesh}

@@ -1,4 +1,4 @@
-# Telemetries: what of them concerns a waypoint and each of its services, from the broadest on.
+# Telemetry resources for a waypoint and each of its services, merged from the broadest scope to the narrowest.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: istio, namespace: istio-system}
@@ -46,7 +46,7 @@ spec:
   accessLogging: [{filter: {expression: response.code >= 400}}]
   metrics: [{overrides: [{match: {metric: REQUEST_COUNT}, tagOverrides: {source_app: {operation: REMOVE}}}]}]
 ---
-# Of two in one place the older counts.
+# Of two resources with the same scope, the older wins.
 apiVersion: telemetry.istio.io/v1
 kind: Telemetry
 metadata: {name: younger, namespace: shop, creationTimestamp: "2026-01-02T00:00:00Z"}
@@ -61,7 +61,7 @@ spec:
   accessLogging: [{disabled: true}]
   tracing: [{randomSamplingPercentage: 100, customTags: {cell: {literal: {value: "7"}}}}]
 ---
-# What connections of a namespace are told of: its own word, in place of the mesh's.
+# Connection logs of a namespace: its own configuration overrides the mesh-wide one.
 apiVersion: telemetry.istio.io/v1
 kind: Telemetry
 metadata: {name: all, namespace: pay}
@@ -70,7 +70,7 @@ spec:
   - {match: {mode: CLIENT}, disabled: true}
   - {match: {mode: SERVER}, providers: [{name: otel}]}
 ---
-# What can't be honoured is told.
+# Unsupported settings are reported.
 apiVersion: telemetry.istio.io/v1
 kind: Telemetry
 metadata: {name: odd, namespace: shop}

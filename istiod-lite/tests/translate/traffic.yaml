@@ -1,4 +1,4 @@
-# Istio's own traffic rules for services that a waypoint serves: what it is told, and what the authors are.
+# Istio traffic rules for services behind a waypoint: the waypoint configuration and the resource status.
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop, labels: {istio.io/use-waypoint: gate}}
@@ -104,7 +104,7 @@ spec:
   - match: [{port: 9000}]
     route: [{destination: {host: books, port: {number: 9000}, subset: v1}}]
 ---
-# Rules that are left to it.
+# A delegate VirtualService.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata: {name: reviews, namespace: reviewers}
@@ -125,7 +125,7 @@ spec:
   exportTo: ["."]
   http: [{directResponse: {status: 200}}]
 ---
-# For all of a domain: what names a host itself goes before it, and not everybody sees it.
+# A wildcard host: a rule for the exact host takes precedence, and visibility is restricted.
 apiVersion: networking.istio.io/v1
 kind: ServiceEntry
 metadata: {name: domain, namespace: shop}
@@ -173,7 +173,7 @@ kind: DestinationRule
 metadata: {name: domain-unseen, namespace: shop}
 spec: {host: a.domain.example, exportTo: ["~"], trafficPolicy: {tls: {mode: SIMPLE}}}
 ---
-# An HTTPRoute decides where both are; the port of connections is left to the VirtualService.
+# An HTTPRoute takes precedence where both apply. The VirtualService still applies to the TCP port.
 apiVersion: v1
 kind: Service
 metadata: {name: both, namespace: shop}
@@ -193,7 +193,7 @@ spec:
   hosts: [both, "*far.example.com"]
   http: [{route: [{destination: {host: nowhere}}]}]
 ---
-# What would go out in plain goes nowhere.
+# Unsupported TLS settings block the traffic instead of sending it in plaintext.
 apiVersion: networking.istio.io/v1
 kind: ServiceEntry
 metadata: {name: far, namespace: shop}
@@ -209,7 +209,7 @@ kind: DestinationRule
 metadata: {name: far, namespace: shop}
 spec: {host: far.example.com, trafficPolicy: {tls: {mode: SIMPLE, insecureSkipVerify: true}}}
 ---
-# TLS is begun by the waypoint: as the client of a port that expects it, and of one that is called otherwise.
+# TLS origination by the waypoint: to a port that is declared as TLS, and to one that is not.
 apiVersion: networking.istio.io/v1
 kind: ServiceEntry
 metadata: {name: secure, namespace: shop}
@@ -240,7 +240,7 @@ spec:
   hosts: [secure.example.com]
   http: [{match: [{port: 80}], route: [{destination: {host: secure.example.com, port: {number: 443}}}]}]
 ---
-# Requests for whoever expects TLS, which nobody begins: never in plain text. Bytes may go there.
+# HTTP requests to a TLS port without TLS origination are never sent in plaintext. Opaque TCP is allowed.
 apiVersion: v1
 kind: Service
 metadata: {name: sealed, namespace: shop}
@@ -277,7 +277,7 @@ spec:
   url: oci://registry.example/stats
   failStrategy: FAIL_OPEN
 ---
-# What is meant for a workload passes it neither.
+# The plugin also blocks traffic that is addressed to a workload.
 apiVersion: extensions.istio.io/v1alpha1
 kind: WasmPlugin
 metadata: {name: pods, namespace: shop}

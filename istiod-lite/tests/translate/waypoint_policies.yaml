@@ -1,5 +1,5 @@
-# Authorization policies for waypoints: what each target comes to, for whom, and
-# what their authors are told.
+# Authorization policies for waypoints: how each target resolves,
+# which traffic it applies to, and the resulting status.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: istio, namespace: istio-system}

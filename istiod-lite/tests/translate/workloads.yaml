@@ -96,7 +96,7 @@ spec:
   - {name: http, port: 80, targetPort: http}
   - {name: grpc-api, port: 81, targetPort: 9000}
 ---
-# Of a static pod: agents name it by the UID that the API server made, not by the kubelet's.
+# A static pod: agents identify it by the UID from the API server, not by the kubelet's.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Shapes of Istio's published samples, in our own words: policies, services and workloads from elsewhere.
+# Policies, external services and external workloads, modelled on Istio's published samples.
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: readers, namespace: shop}

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Traffic rules in the shapes that Istio's documentation shows, in words of our own.
+# Traffic rules, modelled on the examples in Istio's documentation.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata: {name: books, namespace: shop}
